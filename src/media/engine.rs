@@ -497,6 +497,7 @@ impl Engine {
                     self.push_event(Event::Connected { peer: id });
                     self.checkpoint(now, id);
                 }
+                TransportEvent::Closed => self.push_event(Event::Closed { peer: id }),
                 TransportEvent::Failed(reason) => {
                     self.push_event(Event::Failed { peer: id, reason });
                 }

@@ -60,6 +60,11 @@ pub enum Event {
         /// Which peer.
         peer: PeerId,
     },
+    /// The client has closed its end, as it does when it leaves.
+    Closed {
+        /// Which peer.
+        peer: PeerId,
+    },
     /// No consent for longer than the timeout, or the DTLS handshake failed.
     Failed {
         /// Which peer.

@@ -247,6 +247,12 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
                 target: target(peer),
             },
         ),
+        From::Closed { peer } => (
+            peer,
+            Event::Closed {
+                target: target(peer),
+            },
+        ),
         From::Failed { peer, reason } => (
             peer,
             Event::Failed {

@@ -31,6 +31,7 @@ use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::media as signal_media;
 use flotilla_signal::proto::SignalResponse;
+use flotilla_signal::proto::signal_request::Message as Asked;
 use flotilla_signal::session::{
     Claimed, Close, CommitError, Discards, Input, Joining, Output, Resuming, Session,
     resume_refusal,
@@ -201,6 +202,7 @@ impl Sessions {
             single,
             inbox,
             connection: None,
+            newest: 0,
             admission: None,
             connect_by: None,
             early: Vec::new(),
@@ -239,6 +241,8 @@ struct Task {
     single: bool,
     inbox: Inbox,
     connection: Option<Connection>,
+    /// Id of the newest connection, which outlives it: a client that is told to resume may leave instead.
+    newest: u64,
     /// Whoever waits for the join; gone once answered.
     admission: Option<oneshot::Sender<Result<(), HttpError>>>,
     /// By when the WebSocket must be there.
@@ -447,11 +451,8 @@ impl Task {
                 connection,
                 request,
             } => {
-                if self
-                    .connection
-                    .as_ref()
-                    .is_some_and(|c| c.id() == connection)
-                {
+                let leaves = matches!(request.message, Some(Asked::Leave(_)));
+                if connection == self.newest && (self.connection.is_some() || leaves) {
                     trace!(message = variant(&request.message), "from the client");
                     self.session.handle(now, Input::Request(request));
                 }
@@ -462,6 +463,7 @@ impl Task {
                     .early
                     .drain(..)
                     .all(|response| connection.send(Box::new(response)));
+                self.newest = connection.id();
                 self.connection = Some(connection);
                 if !sent {
                     self.lose_connection(now);
@@ -540,6 +542,7 @@ impl Task {
             return;
         }
         self.connect_by = None;
+        self.newest = connection.id();
         if let Some(old) = self.connection.replace(connection) {
             old.close();
         }

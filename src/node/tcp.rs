@@ -152,6 +152,7 @@ impl Port {
             first_byte: limits.request_timeout,
             silence: None,
             unread: limits.read_timeout,
+            acknowledge: true,
         };
         Self {
             listener,
@@ -179,6 +180,7 @@ impl Port {
             first_byte: limits.request_timeout,
             silence: Some(GRPC_SILENCE),
             unread: limits.read_timeout,
+            acknowledge: false,
         };
         Self {
             listener,

@@ -177,6 +177,11 @@ pub enum Event {
         /// Which connection.
         target: Target,
     },
+    /// The client has closed its end, as it does when it leaves.
+    Closed {
+        /// Which connection.
+        target: Target,
+    },
     /// Transport failed.
     Failed {
         /// Which connection.

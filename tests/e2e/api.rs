@@ -8,6 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use jsonwebtoken::{EncodingKey, Header};
+use livekit_protocol as proto;
+use prost::Message as _;
 use serde_json::{Value, json};
 use testkit::client::{Client, Options};
 use testkit::cluster::{Cluster, binary, wait};
@@ -16,6 +18,8 @@ use testkit::{room_service, token};
 /// With two cores for everything, tests included, a step may be late by this much.
 const PATIENCE: Duration = Duration::from_secs(10);
 const ROOM: &str = "api";
+/// `SignalRequest { leave }`.
+const LEAVE: [u8; 2] = [0x42, 0x00];
 /// Headers of a WebSocket's request.
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
@@ -140,17 +144,45 @@ fn a_compressed_message_is_understood(address: &str, url: &str) -> Result<()> {
     let answer = read_headers(&mut stream)?.to_ascii_lowercase();
     let agreed = "sec-websocket-extensions: permessage-deflate;";
     ensure!(answer.contains(agreed), "{answer}");
-    // `SignalRequest { leave }` in a deflate block without compression, and the first byte of an empty one.
-    let leave = [0x42, 0x00];
-    let block = [0, 2, 0, !2, !0, leave[0], leave[1], 0];
+    // In a deflate block without compression, and the first byte of an empty one.
+    let block = [0, 2, 0, !2, !0, LEAVE[0], LEAVE[1], 0];
     stream.write_all(&[0xc2, 0x80 | block.len() as u8, 0, 0, 0, 0])?;
     stream.write_all(&block)?;
+    wait_until_gone(url, "compressed")
+}
+
+fn wait_until_gone(url: &str, identity: &str) -> Result<()> {
     let room = json!({ "room": ROOM });
-    wait(PATIENCE, "the participant leaves", || {
+    wait(PATIENCE, &format!("{identity} leaves"), || {
         let (_, listed) = call(url, "", "ListParticipants", &room)?;
         let present = listed["participants"].as_array().context("a list")?;
-        Ok(present.iter().all(|one| one["identity"] != "compressed"))
+        Ok(present.iter().all(|one| one["identity"] != identity))
     })
+}
+
+/// The node takes the client's answer to "resume" for what it is, although it has let the connection go by then.
+fn a_client_that_is_to_resume_may_leave(address: &str, url: &str) -> Result<()> {
+    let token = token::join(ROOM, "tired", &json!({}));
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    write!(
+        stream,
+        "GET /rtc?access_token={token}&protocol=16 HTTP/1.1\r\nHost: a\r\n{UPGRADE}\r\n"
+    )?;
+    let answer = read_headers(&mut stream)?;
+    ensure!(answer.starts_with("HTTP/1.1 101"), "{answer}");
+    let migration = proto::SimulateScenario {
+        scenario: Some(proto::simulate_scenario::Scenario::Migration(true)),
+    };
+    let simulate = proto::SignalRequest {
+        message: Some(proto::signal_request::Message::Simulate(migration)),
+    };
+    let both = [simulate.encode_to_vec(), LEAVE.to_vec()].map(|message| {
+        let header = [0x82, 0x80 | message.len() as u8, 0, 0, 0, 0];
+        [header.to_vec(), message].concat()
+    });
+    stream.write_all(&both.concat())?;
+    wait_until_gone(url, "tired")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -187,6 +219,7 @@ async fn the_signalling_port_is_livekits() -> Result<()> {
     }
 
     a_compressed_message_is_understood(&address, &url)?;
+    a_client_that_is_to_resume_may_leave(&address, &url)?;
 
     let request = "GET / HTTP/1.1\r\nHost: a\r\nOrigin: https://example.org\r\n\r\n";
     let answer = ask(&address, request)?.to_ascii_lowercase();

@@ -64,6 +64,8 @@ pub(super) enum DtlsEvent {
     Connected,
     /// Decrypted application data.
     Data(Bytes),
+    /// The client has closed the connection.
+    Closed,
     /// The connection is over.
     Failed(&'static str),
 }
@@ -386,12 +388,12 @@ impl Dtls {
             EndpointEvent::ApplicationData(data) if self.held.len() < HELD_MAX => {
                 self.held.push(data.freeze());
             }
-            // A client that leaves says so on its signal connection, mostly a moment later: that it
-            // closes its end is no failure. Connectivity checks tell whether it is gone.
+            // No failure: a client does so when it leaves.
             EndpointEvent::PeerClosed => {
                 self.phase = Phase::Closed;
                 self.flight.end();
                 self.give_up = None;
+                self.events.push_back(DtlsEvent::Closed);
             }
             _ => {}
         }

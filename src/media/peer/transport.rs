@@ -72,6 +72,8 @@ pub enum RemoteError {
 pub enum TransportEvent {
     /// ICE and DTLS are up: for the first time, or again on the path of an ICE restart.
     Connected,
+    /// The client has closed it.
+    Closed,
     /// It is over, or checks stopped for too long. After the latter an ICE restart may revive it.
     Failed(&'static str),
     /// A data channel is open both ways.
@@ -442,6 +444,7 @@ impl Transport {
                 // Nobody knows yet what its packets belong to; the client sends them again.
                 DtlsEvent::Data(_) if self.awaits_channels => {}
                 DtlsEvent::Data(packet) => outcome = outcome.and(self.sctp.handle(now, packet)),
+                DtlsEvent::Closed => self.events.push_back(TransportEvent::Closed),
                 DtlsEvent::Failed(reason) => self.events.push_back(TransportEvent::Failed(reason)),
             }
         }

@@ -262,11 +262,11 @@ impl Pump {
                         }
                     }
                     Some(Outgoing::Close) => {
-                        close(&mut self.socket, NORMAL, "").await;
+                        self.close().await;
                         return "closed by the session";
                     }
                     None => {
-                        close(&mut self.socket, NORMAL, "").await;
+                        self.close().await;
                         return "the session let go";
                     }
                 },
@@ -277,7 +277,7 @@ impl Pump {
                             .connections_closed
                             .with_label_values(&["silent"])
                             .inc();
-                        close(&mut self.socket, NORMAL, "").await;
+                        self.close().await;
                         return "silent";
                     }
                     let ping = self.socket.send(Frame::Ping(Default::default()));
@@ -293,6 +293,19 @@ impl Pump {
     /// socket with our messages unread resets the connection: the write fails while its farewell
     /// still waits to be read, and without it the participant would stay until the time for resuming ends.
     async fn last_words(&mut self) -> &'static str {
+        self.hear_out(FLUSH_MAX).await
+    }
+
+    /// Closes with code 1000. Until the client has read that, it may say that it leaves.
+    async fn close(&mut self) {
+        let closing = self.socket.send(close_frame(NORMAL, ""));
+        let sent = tokio::time::timeout(FLUSH_MAX, closing).await;
+        let is_sent = matches!(sent, Ok(Ok(())));
+        self.hear_out(if is_sent { CLOSE_MAX } else { FLUSH_MAX })
+            .await;
+    }
+
+    async fn hear_out(&mut self, longest: Duration) -> &'static str {
         let reading = async {
             while let Some(Ok(frame)) = self.socket.recv().await {
                 if let Some(end) = self.take(frame).await {
@@ -301,7 +314,7 @@ impl Pump {
             }
             "the client does not read"
         };
-        tokio::time::timeout(FLUSH_MAX, reading)
+        tokio::time::timeout(longest, reading)
             .await
             .unwrap_or("the client does not read")
     }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -35,6 +36,10 @@ pub struct Patience {
     pub silence: Option<Duration>,
     /// Without reading what is written to it.
     pub unread: Duration,
+    /// Acknowledge at once what arrives. SDKs on the Rust core hold back a small message until the one before is
+    /// acknowledged (Nagle's algorithm), and lose it if they close the connection meanwhile. The kernel takes up to
+    /// 40 ms for that by itself, in the hope of an answer to send along.
+    pub acknowledge: bool,
 }
 
 /// What a connection does at present. Shared by its socket, which sees the bytes, and the HTTP server, which
@@ -271,7 +276,12 @@ impl AsyncRead for Stream {
             Poll::Ready(read) => {
                 read?;
                 self.heard = Some(Instant::now());
-                Poll::Ready(self.count_headers(buffer.filled().len() - before))
+                let bytes = buffer.filled().len() - before;
+                if bytes > 0 && self.patience.acknowledge {
+                    // Without it the connection goes on as well, with delays.
+                    let _ = SockRef::from(&self.socket).set_tcp_quickack(true);
+                }
+                Poll::Ready(self.count_headers(bytes))
             }
             Poll::Pending => self.poll_silence(context).map(Err),
         }

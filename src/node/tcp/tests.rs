@@ -1,11 +1,13 @@
 //! Ports over real sockets, with clients that do less than they should.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::ws::WebSocketUpgrade;
+use axum::extract::ws::{Message as Frame, WebSocketUpgrade};
 use axum::routing::{any, get, post};
+use bytes::Bytes;
 use flotilla_model::id::NodeId;
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio_tungstenite::tungstenite::Message;
@@ -19,11 +21,13 @@ struct Server {
     address: SocketAddr,
     metrics: Arc<Metrics>,
     places: Places,
+    /// Binary messages to `/socket`.
+    heard: Arc<Mutex<Vec<Bytes>>>,
 }
 
 impl Server {
     /// Answers `/` at once, `/refused` before the body, `/large` with much, `/never` not at all, and
-    /// `/socket` with an echo.
+    /// `/socket` with an echo of text.
     async fn start(connections: usize, limits: &NodeLimits) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("is bound");
@@ -36,10 +40,15 @@ impl Server {
         let memory = Budget::new(limits.max_request_memory);
         let (of_port, counters) = (places.clone(), metrics.clone());
         let port = Port::http(listener, "http", of_port, memory, limits, counters);
-        let echo = async |upgrade: WebSocketUpgrade| {
-            upgrade.on_upgrade(async |mut socket| {
+        let heard = Arc::new(Mutex::new(Vec::new()));
+        let of_socket = heard.clone();
+        let echo = async move |upgrade: WebSocketUpgrade| {
+            upgrade.on_upgrade(async move |mut socket| {
                 while let Some(Ok(message)) = socket.recv().await {
-                    let _ = socket.send(message).await;
+                    match message {
+                        Frame::Binary(bytes) => of_socket.lock().expect("whole").push(bytes),
+                        other => drop(socket.send(other).await),
+                    }
                 }
             })
         };
@@ -60,6 +69,7 @@ impl Server {
             address,
             metrics,
             places,
+            heard,
         }
     }
 
@@ -197,6 +207,32 @@ async fn a_quiet_websocket_stays_open() {
     let echo = tokio::time::timeout(PATIENCE, socket.next()).await;
     let echo = echo.expect("in time").expect("open").expect("a message");
     assert_eq!(echo, Message::text("still here"));
+}
+
+#[tokio::test]
+async fn the_last_message_of_a_client_that_leaves_arrives() {
+    let server = Server::start(10, &NodeLimits::default()).await;
+    let url = format!("ws://{}/socket", server.address);
+    let stream = server.connect().await;
+    let client = tokio_tungstenite::client_async(url, stream).await;
+    let (mut client, _) = client.expect("upgrades");
+    // By now the server's kernel expects to send an answer along with each acknowledgement.
+    for _ in 0..20 {
+        client.send(Message::text("ping")).await.expect("sent");
+        client.next().await.expect("open").expect("an echo");
+    }
+    client.send(Message::text("unread")).await.expect("sent");
+    client.get_ref().peek(&mut [0]).await.expect("arrives");
+    client.send(Message::binary("first")).await.expect("sent");
+    server
+        .until(|server| server.heard.lock().expect("whole").len() == 1)
+        .await;
+    // The client's kernel keeps this until the first is acknowledged, or throws it away when the connection closes.
+    client.send(Message::binary("last")).await.expect("sent");
+    drop(client);
+    server
+        .until(|server| server.heard.lock().expect("whole").len() == 2)
+        .await;
 }
 
 #[tokio::test]

@@ -48,6 +48,8 @@ pub(super) struct Live {
     pub(super) refresh_at: Instant,
     /// When it is given up, while its signal connection is gone.
     pub(super) resume_by: Option<Instant>,
+    /// The client has closed the connection that makes it active.
+    pub(super) media_closed: bool,
     /// When it last came back, here or to this node.
     pub(super) resumed_at: Option<Instant>,
     /// When it is to be asked to resume.
@@ -80,6 +82,7 @@ impl Live {
             activating: false,
             refresh_at: now + core.config.refresh_interval,
             resume_by: None,
+            media_closed: false,
             resumed_at: None,
             drain_at: None,
             quiet: false,
@@ -169,6 +172,7 @@ impl Live {
                 return self.handle_description_refused(core, &reason);
             }
             Event::Connected { target } => self.handle_connected(core, target),
+            Event::Closed { target } => self.handle_closed(core, now, target),
             Event::Failed { reason, target } => {
                 tracing::info!(room = %core.room, participant = %core.sid, ?target, reason, "media failed");
                 return self.handle_failed(core, now);

@@ -20,6 +20,10 @@ use crate::media::{self, Target};
 /// that a moment after its offer, others send it before. Higher: clients without one resume later.
 const SYNC_PATIENCE: Duration = Duration::from_millis(250);
 
+/// How long a client that has closed both its media and its signal connection may take to join anew, so that the
+/// others see the same participant.
+pub(super) const GONE_AFTER: Duration = Duration::from_secs(1);
+
 /// The part of `RTCIceCandidateInit` that matters.
 #[derive(Deserialize)]
 struct CandidateInit {
@@ -98,6 +102,7 @@ impl Live {
     }
 
     pub(super) fn handle_connected(&mut self, core: &mut Core, target: Target) {
+        self.media_closed &= target != Self::primary(core);
         if target != Self::primary(core)
             || self.me.state == ParticipantState::Active
             || self.activating
@@ -111,6 +116,17 @@ impl Live {
             sid: core.sid.clone(),
         };
         core.propose(command, Purpose::Activate);
+    }
+
+    /// A client closes its connections when it leaves. What it said then on its signal connection may be lost: its
+    /// system throws away what waits for an acknowledgement when the connection closes with something unread.
+    pub(super) fn handle_closed(&mut self, core: &Core, now: Instant, target: Target) {
+        if target == Self::primary(core) {
+            self.media_closed = true;
+            if !core.connected {
+                self.wait_for_resume(now + GONE_AFTER);
+            }
+        }
     }
 
     /// A client that is still here resumes; one that is not has a little time left to come back.

@@ -15,6 +15,7 @@ use proto::signal_response::Message;
 
 use super::core::{Core, Flow};
 use super::live::Live;
+use super::negotiate::GONE_AFTER;
 use super::{Phase, Resuming, Session, join, leave};
 use crate::convert;
 use crate::media;
@@ -54,6 +55,7 @@ impl Session {
             let config = &self.core.config;
             // One whose media never came up has hardly been here.
             let wait = match live.me.state {
+                _ if live.media_closed => GONE_AFTER,
                 ParticipantState::Active => config.resume_timeout,
                 _ => config.media_failed_timeout,
             };

@@ -510,7 +510,10 @@ fn closing_tells_the_client_or_does_not() {
     net.client.endpoint.close(net.now).expect("closes");
     net.client.take_transmits(net.now);
     net.settle();
-    assert_eq!(net.failure(), None, "a client that leaves has not failed");
+    assert!(
+        matches!(net.events.last(), Some(DtlsEvent::Closed)),
+        "a client that leaves has not failed"
+    );
 }
 
 #[test]

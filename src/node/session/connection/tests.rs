@@ -155,3 +155,30 @@ async fn a_farewell_is_heard_from_a_client_that_has_stopped_reading() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_farewell_is_heard_while_the_session_closes_the_connection() {
+    let (address, mut sockets) = sockets().await;
+    let stream = TcpStream::connect(address).await.expect("connects");
+    let (mut client, _) = tokio_tungstenite::client_async(format!("ws://{address}/"), stream)
+        .await
+        .expect("upgrades");
+    let socket = sockets.recv().await.expect("accepted");
+    let (inbox, mut outlet) = Inbox::new();
+    let connection = ConnectionIds::default().open(socket, inbox, config(1 << 20, Budget::new(0)));
+    connection.close();
+    // The close frame has come; the client leaves before it reads it.
+    let mut byte = [0];
+    client.get_ref().peek(&mut byte).await.expect("it has come");
+    client
+        .send(tungstenite::Message::Binary(farewell().into()))
+        .await
+        .expect("sent");
+    drop(client);
+    let first = tokio::time::timeout(PATIENCE, outlet.receive()).await;
+    assert!(
+        matches!(&first, Ok(Some(Message::Request { request, .. }))
+            if matches!(request.message, Some(signal_request::Message::Leave(_)))),
+        "{first:?}"
+    );
+}

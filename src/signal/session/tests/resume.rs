@@ -93,6 +93,29 @@ fn a_client_whose_media_never_came_up_is_soon_gone() {
 }
 
 #[test]
+fn a_client_that_closed_its_media_as_well_is_gone() {
+    for media_first in [true, false] {
+        let mut world = World::new();
+        let alice = world.enter("alice");
+        let target = Target::Publisher;
+        world.media(alice, media::Event::Connected { target });
+        let closed = media::Event::Closed { target };
+        if media_first {
+            world.media(alice, closed);
+            world.advance(Duration::from_secs(60));
+            assert_eq!(world.room().participants.len(), 1, "it may say why");
+            world.input(alice, Input::SignalClosed);
+        } else {
+            world.input(alice, Input::SignalClosed);
+            world.media(alice, closed);
+        }
+        assert_eq!(world.room().participants.len(), 1, "it may join anew");
+        world.advance(Duration::from_secs(1));
+        assert!(world.room().participants.is_empty());
+    }
+}
+
+#[test]
 fn failed_media_asks_for_a_resume_and_waits_briefly() {
     let mut world = World::new();
     let alice = world.enter("alice");
