@@ -166,6 +166,7 @@ pub struct EngineStats {
 /// See the module's documentation.
 pub struct Engine {
     config: EngineConfig,
+    started: Instant,
     rng: ChaCha12Rng,
     peers: IdMap<PeerId, Box<Peer>>,
     /// Our ICE user name fragments.
@@ -218,6 +219,7 @@ impl Engine {
             data_refused: 0,
             data: DataCounts::default(),
             events_dropped: 0,
+            started: now,
             rng,
             config,
         }
@@ -285,8 +287,13 @@ impl Engine {
             if !peer.take_scheduled(now) {
                 continue;
             }
-            peer.transport.handle_timeout(now);
-            self.advance(now, id);
+            if peer.deadline.is_some_and(|at| at <= now) {
+                peer.transport.handle_timeout(now);
+                self.advance(now, id);
+            } else {
+                self.checkpoint_if_due(now, id);
+                self.reschedule(id);
+            }
         }
         if self.router.deadline().is_some_and(|at| at <= now) {
             let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
@@ -337,6 +344,12 @@ impl Engine {
     #[must_use]
     pub fn outgoing(&self) -> usize {
         self.transmits.datagrams().len() + self.router.waiting()
+    }
+
+    /// A video frame waits for [`Self::forward`], and its last packet has not come.
+    #[must_use]
+    pub fn awaits_end_of_frame(&self) -> bool {
+        self.router.awaits_end_of_frame()
     }
 
     /// So much is to be sent that nothing more should be taken in before.
@@ -473,9 +486,14 @@ impl Engine {
             is_backed_up.then_some(now),
             peer.transport.deadline(),
             peer.negotiation.deadline(),
-            peer.checkpoint.due,
         ];
-        if let Some(at) = deadline.into_iter().flatten().min()
+        peer.deadline = deadline.into_iter().flatten().min();
+        self.reschedule(id);
+    }
+
+    fn reschedule(&mut self, id: PeerId) {
+        if let Some(peer) = self.peers.get_mut(&id)
+            && let Some(at) = peer.deadline.into_iter().chain(peer.checkpoint.due).min()
             && peer.set_scheduled(at)
         {
             self.schedule.push(at, id);

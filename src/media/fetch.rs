@@ -1,7 +1,7 @@
 //! Asks the processor for memory that will be needed soon.
 //!
 //! A frame goes to hundreds of subscribers, and what each has (its connection, its keys, its numbers) lies in a place
-//! of its own. Fan-out names the next ones while it works on one, or it would wait for memory at each.
+//! of its own. Fan-out names several at a time, or it would wait for memory at each.
 
 /// Bytes that the processor fetches at once.
 const LINE: usize = 64;

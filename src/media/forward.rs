@@ -22,6 +22,9 @@ pub mod track;
 
 pub use router::{Router, RouterConfig, TrackView};
 
+/// Peers whose state is loaded together, so that their waits for memory overlap.
+pub const PREFETCH_MAX: usize = 16;
+
 /// Where the router's packets go: the engine's peers and its transmit queue; in tests and
 /// benchmarks something that records or seals.
 ///
@@ -45,9 +48,8 @@ pub trait Wire {
     /// Sends an RTCP packet to a peer; nothing if it is not connected.
     fn send_rtcp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize);
 
-    /// Packets to a peer follow soon, in so many steps; the nearer, the more of what they need can be found without
-    /// waiting for memory.
-    fn expect(&self, _peer: PeerId, _steps: usize) {}
+    /// Packets to these peers follow, [`PREFETCH_MAX`] peers at most. A hint to load their state.
+    fn prefetch(&self, _peers: impl Iterator<Item = PeerId>) {}
 
     /// There is no room for another frame now: fan-out pauses.
     fn is_full(&self) -> bool {

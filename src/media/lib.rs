@@ -19,6 +19,7 @@ pub mod relay;
 pub mod rtp;
 pub mod send;
 pub mod stats;
+mod tick;
 pub mod transmit;
 pub mod via;
 

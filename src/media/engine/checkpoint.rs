@@ -11,6 +11,7 @@ use super::Engine;
 use crate::command::PeerId;
 use crate::event::Event;
 use crate::peer::passage::SENT_MAX;
+use crate::tick::{TICK, last_tick};
 
 /// Least time between two checkpoints of a peer, however much happens: a client that makes up
 /// streams costs no more than this.
@@ -19,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 impl Engine {
     /// Reports a peer's state now, if it is connected.
     pub(super) fn checkpoint(&mut self, now: Instant, id: PeerId) {
-        let interval = self.config.checkpoint_interval;
+        let next = self.next_checkpoint(now);
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -33,7 +34,7 @@ impl Engine {
             peer.transport.allow(SENT_MAX);
         }
         peer.checkpoint.made = Some((now, peer.transport.progress()));
-        peer.checkpoint.due = Some(now + interval);
+        peer.checkpoint.due = Some(next);
         if let Some(receiver) = peer.transport.receiver() {
             receiver.take_news();
         }
@@ -44,6 +45,10 @@ impl Engine {
             passage,
             descriptions,
         });
+    }
+
+    fn next_checkpoint(&self, now: Instant) -> Instant {
+        last_tick(self.started, now) + self.config.checkpoint_interval.max(TICK)
     }
 
     /// Something came that the last checkpoint does not tell.
@@ -57,15 +62,13 @@ impl Engine {
         if peer.checkpoint.due.is_none_or(|known| due < known) {
             peer.checkpoint.due = Some(due);
             peer.checkpoint.is_urgent = true;
-            if peer.set_scheduled(due) {
-                self.schedule.push(due, id);
-            }
+            self.reschedule(id);
         }
     }
 
     /// Reports a peer's state if it is time and the state has changed.
     pub(super) fn checkpoint_if_due(&mut self, now: Instant, id: PeerId) {
-        let interval = self.config.checkpoint_interval;
+        let next = self.next_checkpoint(now);
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -78,7 +81,7 @@ impl Engine {
             peer.checkpoint.due = None;
             self.checkpoint(now, id);
         } else {
-            peer.checkpoint.due = Some(now + interval);
+            peer.checkpoint.due = Some(next);
         }
     }
 }

@@ -393,11 +393,9 @@ impl Engine {
                 self.router
                     .set_send(now, id, peer.negotiation.send_sections());
                 // It may have to be taken out of its section.
-                if let Some(at) = peer.negotiation.deadline()
-                    && peer.set_scheduled(at)
-                {
-                    self.schedule.push(at, id);
-                }
+                let due = peer.negotiation.deadline();
+                peer.deadline = peer.deadline.into_iter().chain(due).min();
+                self.reschedule(id);
             }
         }
     }

@@ -107,6 +107,8 @@ pub(super) struct Peer {
     pub(super) media: Quota,
     /// What its feedback asks for.
     pub(super) feedback: Quota,
+    /// When its transport or its negotiation is due.
+    pub(super) deadline: Option<Instant>,
     /// The schedule's entry that counts.
     scheduled: Option<Instant>,
 }
@@ -155,6 +157,7 @@ impl Peer {
             checkpoint: Checkpoint::default(),
             media: Quota::default(),
             feedback: Quota::default(),
+            deadline: None,
             scheduled: None,
         })
     }
@@ -200,6 +203,7 @@ impl Peer {
             checkpoint: Checkpoint::default(),
             media: Quota::default(),
             feedback: Quota::default(),
+            deadline: None,
             scheduled: None,
         })
     }

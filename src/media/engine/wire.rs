@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use super::peer::Peer;
 use crate::command::PeerId;
-use crate::forward::Wire;
+use crate::fetch::fetch;
+use crate::forward::{PREFETCH_MAX, Wire};
 use crate::index::IdMap;
 use crate::peer::srtp::{RTCP_OVERHEAD_MAX, RTP_OVERHEAD_MAX, SrtpSender};
 use crate::transmit::TransmitQueue;
@@ -56,15 +57,17 @@ impl<'a> PeerWire<'a> {
 const BATCH: usize = 512;
 
 impl Wire for PeerWire<'_> {
-    fn expect(&self, peer: PeerId, steps: usize) {
-        let Some(peer) = self.peers.get(&peer) else {
-            return;
-        };
-        if steps > 2 {
-            peer.fetch();
-        } else if let Some(sender) = peer.transport.sender_to_be() {
-            sender.fetch(steps);
+    fn prefetch(&self, ids: impl Iterator<Item = PeerId>) {
+        let mut peers = [None; PREFETCH_MAX];
+        for (peer, id) in peers.iter_mut().zip(ids) {
+            *peer = self.peers.get(&id);
         }
+        // Each pass follows the pointers that the one before has loaded.
+        peers.iter().flatten().for_each(|peer| peer.fetch());
+        let senders = peers.map(|peer| peer?.transport.sender_to_be());
+        let senders = || senders.into_iter().flatten();
+        senders().for_each(SrtpSender::fetch_streams);
+        senders().for_each(fetch);
     }
 
     fn is_full(&self) -> bool {

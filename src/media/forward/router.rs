@@ -21,7 +21,7 @@ use crate::forward::parameters::{ReceiveSection, SendSection};
 use crate::forward::peer::Peer;
 use crate::forward::subscription::{Start, Subscription};
 use crate::forward::track::{Outbound, REORDER_CLIENT, Track};
-use crate::index::IdMap;
+use crate::index::{IdMap, IdSet};
 use crate::peer::passage::{STREAMS_MAX, SentStream};
 use crate::receive::demux::Section;
 use crate::relay::link::{Link, Local};
@@ -84,6 +84,8 @@ pub struct Router {
     tracks: Slab<Track>,
     by_sid: HashMap<TrackSid, usize>,
     by_hash: IdMap<u64, usize>,
+    /// Peers that have sections to send on: only they get feedback at each tick.
+    publishers: IdSet<PeerId>,
     links: IdMap<NodeId, Link>,
     /// Nodes by the tag of the key that their packets are sealed with.
     tags: IdMap<u32, NodeId>,
@@ -112,6 +114,7 @@ impl Router {
             tracks: Slab::new(),
             by_sid: HashMap::new(),
             by_hash: IdMap::default(),
+            publishers: IdSet::default(),
             links: IdMap::default(),
             tags: IdMap::default(),
             passages: BTreeMap::new(),
@@ -136,6 +139,11 @@ impl Router {
             describe::note_section(track, peer, &negotiated, &mut self.events);
             let layers = describe::section_layers(track, &negotiated);
             known.push(Section::new(negotiated, key, layers));
+        }
+        if known.is_empty() {
+            self.publishers.remove(&peer);
+        } else {
+            self.publishers.insert(peer);
         }
         let peer = self
             .peers
@@ -298,7 +306,7 @@ impl Router {
         let key = self.track_or_new(track, Kind::Video);
         let known = &mut self.tracks[key];
         match known.find_subscription(peer) {
-            Ok(index) => known.subscriptions[index].cold.settings = settings,
+            Ok(index) => known.subscriptions[index].settings = settings,
             Err(index) => known
                 .subscriptions
                 .insert(index, Subscription::new(now, peer, settings, start)),
@@ -330,7 +338,7 @@ impl Router {
     ) {
         let known = self.by_sid.get(track).map(|key| &mut self.tracks[*key]);
         if let Some(subscription) = known.and_then(|known| known.subscription_mut(peer)) {
-            subscription.cold.settings = settings;
+            subscription.settings = settings;
             self.timers.hurry();
         }
     }
@@ -392,6 +400,7 @@ impl Router {
     /// A peer is gone: its tracks lose their source, its subscriptions end.
     pub fn remove_peer(&mut self, now: Instant, peer: PeerId) {
         self.peers.remove(&peer);
+        self.publishers.remove(&peer);
         let keys: Vec<usize> = self.tracks.iter().map(|(key, _)| key).collect();
         for key in keys {
             let track = &mut self.tracks[key];
@@ -556,11 +565,12 @@ impl Router {
     /// a command or packet: what it caused is sent then.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        let is_idle = self.tracks.is_empty()
-            && self.links.values().all(|link| link.is_removed)
-            && self.peers.values().all(Peer::is_idle);
+        let is_idle = self.tracks.is_empty() && self.peers.values().all(Peer::is_idle);
         if is_idle && !self.timers.is_hurried() {
-            return None;
+            // Pings go out with a tick.
+            let links = self.links.values().filter(|link| !link.is_removed);
+            let ping = links.map(Link::next_ping).min()?;
+            return Some(ping.max(self.timers.next()));
         }
         Some(self.timers.next())
     }

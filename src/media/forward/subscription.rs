@@ -38,7 +38,7 @@ const BLANK_INTERVAL: Duration = Duration::from_millis(50);
 /// Round trip assumed until the subscriber reports.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
-/// A subscription. The fields before `cold` are read for every packet.
+/// A subscription. The fields before `cold` are read for every packet or at every tick.
 pub struct Subscription {
     /// Subscriber.
     pub peer: PeerId,
@@ -69,16 +69,18 @@ pub struct Subscription {
     pub bytes: u64,
     /// Packets without content sent.
     blanks: u8,
+    /// What is wanted.
+    pub settings: Settings,
+    /// Bound by the peer's path: see [`crate::send::congestion`].
+    pub cap: Quality,
+    /// When the next sender report is due; `None`: at once.
+    pub report_at: Option<Instant>,
     /// The rest.
     pub cold: Box<Cold>,
 }
 
 /// The part of a subscription that packets do not touch.
 pub struct Cold {
-    /// What is wanted.
-    pub settings: Settings,
-    /// Bound by the peer's path: see [`crate::send::congestion`].
-    pub cap: Quality,
     /// Reports to and from the subscriber.
     pub reports: Reports,
     /// Sequence numbers it asked for.
@@ -138,9 +140,10 @@ impl Subscription {
             packets: 0,
             bytes: 0,
             blanks: 0,
+            settings,
+            cap: Quality::High,
+            report_at: None,
             cold: Box::new(Cold {
-                settings,
-                cap: Quality::High,
                 reports: Reports::default(),
                 nacks: 0,
                 plis: 0,
@@ -167,7 +170,7 @@ impl Subscription {
     /// It can send: negotiated, connected, enabled.
     #[must_use]
     pub fn is_active(&self) -> bool {
-        self.is_ready && self.cold.settings.enabled && self.cold.settings.quality != Quality::Off
+        self.is_ready && self.settings.enabled && self.settings.quality != Quality::Off
     }
 
     /// SSRC it sends under, if negotiated.
@@ -179,8 +182,8 @@ impl Subscription {
     /// Best quality it may get now.
     #[must_use]
     pub fn wanted(&self) -> Quality {
-        if self.cold.settings.enabled {
-            lower(self.cold.settings.quality, self.cold.cap)
+        if self.settings.enabled {
+            lower(self.settings.quality, self.cap)
         } else {
             Quality::Off
         }
@@ -215,6 +218,7 @@ impl Subscription {
                 self.last_sent = (1 << 16) + u64::from(start.sequence & 0x7fff);
                 self.cold.repair_sequence = start.repair_sequence & 0x7fff;
                 self.cold.reports = Reports::default();
+                self.report_at = None;
                 self.is_started = false;
                 self.goes_on = false;
                 self.blanks = 0;
@@ -240,7 +244,7 @@ impl Subscription {
             age_ms: u32::try_from(age).ok().filter(|_| has_sent),
             picture: self.last_picture,
             tl0: self.last_tl0,
-            settings: self.cold.settings,
+            settings: self.settings,
         })
     }
 

@@ -13,10 +13,11 @@ use flotilla_model::track::{Kind, Quality, TrackCodec};
 
 use crate::command::PeerId;
 use crate::event::Event;
-use crate::forward::Wire;
+use crate::fetch::fetch;
 use crate::forward::rewrite::Shared;
 use crate::forward::select::{LAYERS_MAX, better, choose};
 use crate::forward::subscription::{NO_LAYER, Subscription};
+use crate::forward::{PREFETCH_MAX, Wire};
 use crate::index::IdMap;
 use crate::receive::audio_level::AudioLevel;
 use crate::receive::nack::Reordering;
@@ -36,8 +37,6 @@ pub const RELAY_SILENT_AFTER: Duration = Duration::from_secs(3);
 /// Packets of a track that wait for [`Track::fan_out`]: more than a frame usually has, and far fewer
 /// than a ring holds.
 pub const WAITING_MAX: usize = 32;
-/// Subscribers that are announced to the wire while one is served.
-const STEPS_AHEAD: usize = 3;
 /// How far packets of a client overtake each other.
 pub const REORDER_CLIENT: Reordering = Reordering {
     time: Duration::from_millis(10),
@@ -383,6 +382,16 @@ impl Track {
         self.waiting.len() * self.subscriptions.len()
     }
 
+    /// The newest waiting packet is video without the marker of a frame's end (RFC 3551 §5).
+    #[must_use]
+    pub fn awaits_end_of_frame(&self) -> bool {
+        let newest = self.waiting.last().and_then(|waiting| {
+            let layer = self.layers.get(usize::from(waiting.layer))?;
+            layer.stream.ring.find(waiting.sequence)
+        });
+        self.kind == Kind::Video && newest.is_some_and(|stored| !stored.marker)
+    }
+
     /// Sends what waits to everyone who gets it, one subscriber after the other: its record and keys
     /// are read once for a whole frame, and the frame's datagrams lie back to back. Returns `false` if
     /// the wire was full before all were served; the next call goes on from there.
@@ -409,10 +418,10 @@ impl Track {
                 self.resume = Some(self.subscriptions[at].peer);
                 return false;
             }
-            for steps in 1..=STEPS_AHEAD {
-                if let Some(later) = self.subscriptions.get(at + steps) {
-                    wire.expect(later.peer, steps);
-                }
+            if (at - from).is_multiple_of(PREFETCH_MAX) {
+                let next = self.subscriptions[at..].iter().take(PREFETCH_MAX);
+                next.clone().for_each(fetch);
+                wire.prefetch(next.map(|subscription| subscription.peer));
             }
             let subscription = &mut self.subscriptions[at];
             let frame = packets.iter().zip(&self.waiting);
@@ -523,9 +532,9 @@ impl Track {
         let local = self
             .subscriptions
             .iter()
-            .filter(|subscription| subscription.cold.settings.enabled)
+            .filter(|subscription| subscription.settings.enabled)
             .fold(Quality::Off, |best, subscription| {
-                better(best, subscription.cold.settings.quality)
+                better(best, subscription.settings.quality)
             });
         self.outbound
             .iter()
@@ -632,8 +641,8 @@ impl<W: Wire> Wire for Patient<'_, W> {
         self.wire.send_relay(to, write);
     }
 
-    fn expect(&self, peer: PeerId, steps: usize) {
-        self.wire.expect(peer, steps);
+    fn prefetch(&self, peers: impl Iterator<Item = PeerId>) {
+        self.wire.prefetch(peers);
     }
 }
 

@@ -15,7 +15,6 @@ use cipher::{Cipher, SessionKeys};
 use index::{Streams, Window};
 
 use crate::discard::Discard;
-use crate::fetch::fetch;
 
 /// How packets are protected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -198,13 +197,9 @@ impl SrtpSender {
         self.cipher.seal_rtcp(buf, ssrc, len, index)
     }
 
-    /// It will be needed in so many steps: its keys, then in the last step its numbers.
-    pub(crate) fn fetch(&self, steps: usize) {
-        if steps > 1 {
-            fetch(self);
-        } else {
-            self.streams.fetch();
-        }
+    /// The indices of its first streams will be needed soon.
+    pub(crate) fn fetch_streams(&self) {
+        self.streams.fetch();
     }
 
     /// Highest index sent of an SSRC: rollover counter and sequence number, 48 bits.

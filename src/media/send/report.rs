@@ -7,8 +7,6 @@ use std::time::{Duration, Instant};
 
 use crate::rtp::rtcp::ReportBlock;
 
-/// Time between sender reports.
-pub const INTERVAL: Duration = Duration::from_secs(1);
 /// Reports remembered for the round trip.
 const REMEMBERED: usize = 8;
 
@@ -17,7 +15,6 @@ const REMEMBERED: usize = 8;
 pub struct Reports {
     sent: [(u32, Option<Instant>); REMEMBERED],
     next: usize,
-    last: Option<Instant>,
     /// Round trip, smoothed.
     rtt: Option<Duration>,
     /// Cumulative loss by the last report.
@@ -28,16 +25,8 @@ pub struct Reports {
 }
 
 impl Reports {
-    /// A sender report is due.
-    #[must_use]
-    pub fn is_due(&self, now: Instant) -> bool {
-        self.last
-            .is_none_or(|last| now.saturating_duration_since(last) >= INTERVAL)
-    }
-
     /// A sender report with this wall time was sent.
     pub fn sent(&mut self, now: Instant, ntp: u64) {
-        self.last = Some(now);
         self.sent[self.next % REMEMBERED] = ((ntp >> 16) as u32, Some(now));
         self.next += 1;
     }
@@ -91,10 +80,7 @@ mod tests {
     fn the_round_trip_leaves_out_the_receivers_delay() {
         let now = crate::test_epoch();
         let mut reports = Reports::default();
-        assert!(reports.is_due(now));
         reports.sent(now, 0x0001_2345_6789_abcd);
-        assert!(!reports.is_due(now + INTERVAL / 2));
-        assert!(reports.is_due(now + INTERVAL));
         let block = ReportBlock {
             last_report: 0x2345_6789,
             delay: 32_768,

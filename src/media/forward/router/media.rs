@@ -274,6 +274,13 @@ impl Router {
         let tracks = self.waiting.iter().filter_map(|key| self.tracks.get(*key));
         tracks.map(Track::waiting).sum()
     }
+
+    /// A video frame waits for [`Self::forward`], and its last packet has not come.
+    #[must_use]
+    pub fn awaits_end_of_frame(&self) -> bool {
+        let mut tracks = self.waiting.iter().filter_map(|key| self.tracks.get(*key));
+        tracks.any(Track::awaits_end_of_frame)
+    }
 }
 
 fn started(track: &Track) -> Event {

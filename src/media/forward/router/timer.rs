@@ -22,13 +22,12 @@ use crate::relay::message::{
 use crate::rtp::rtcp::{REPORT_BLOCKS_MAX, ReportBlock, SenderInfo, Writer};
 use crate::send::congestion::Advice;
 use crate::stats::TrackSource;
+use crate::tick::{TICK, last_tick};
 
-/// Time between ticks. Arrival feedback goes out with each: publishers' estimators want 20–100 ms.
-const TICK: Duration = Duration::from_millis(50);
 /// Least time between two runs, however much hurries: one run covers many changes, and no client can
 /// make it the router's main work.
 const HURRY_PAUSE: Duration = Duration::from_millis(3);
-/// Time between reception reports to publishers.
+/// Time between reception reports to publishers, and between sender reports to subscribers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between updates of loudness.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(300);
@@ -104,7 +103,10 @@ fn take_due(at: &mut Instant, now: Instant, interval: Duration) -> bool {
 
 impl Router {
     pub(super) fn run_timers<W: Wire>(&mut self, now: Instant, wire: &mut W) {
-        let is_tick = take_due(&mut self.timers.tick, now, TICK);
+        let is_tick = now >= self.timers.tick;
+        if is_tick {
+            self.timers.tick = last_tick(self.epoch, now) + TICK;
+        }
         let is_hurried = self.timers.hurry && now >= self.timers.last + HURRY_PAUSE;
         if is_tick || is_hurried {
             self.timers.hurry = false;
@@ -248,7 +250,10 @@ impl Router {
 
     /// Tells publishers when their packets arrived.
     fn send_arrivals<W: Wire>(&mut self, wire: &mut W) {
-        for (id, peer) in &mut self.peers {
+        for id in &self.publishers {
+            let Some(peer) = self.peers.get_mut(id) else {
+                continue;
+            };
             let sender = peer.ssrc;
             let media = peer.any_ssrc;
             let Some(arrivals) = &mut peer.arrivals else {
@@ -271,7 +276,10 @@ impl Router {
     /// Tells publishers how their streams are received, and a bandwidth if nothing better was
     /// negotiated.
     fn send_reception_reports<W: Wire>(&mut self, now: Instant, wire: &mut W) {
-        for (id, peer) in &mut self.peers {
+        for id in &self.publishers {
+            let Some(peer) = self.peers.get_mut(id) else {
+                continue;
+            };
             if !take_due(&mut peer.report_at, now, REPORT_INTERVAL) {
                 continue;
             }
@@ -328,14 +336,15 @@ impl Router {
                 let Some(stream) = layer.map(|layer| &layer.stream) else {
                     continue;
                 };
-                let (Some(clock), Some(ssrc)) = (&stream.clock, subscription.ssrc()) else {
+                let is_due = subscription.report_at.is_none_or(|at| at <= now)
+                    && stream.generation == subscription.generation();
+                let Some(clock) = stream.clock.as_ref().filter(|_| is_due) else {
                     continue;
                 };
-                if stream.generation != subscription.generation()
-                    || !subscription.cold.reports.is_due(now)
-                {
+                let Some(ssrc) = subscription.ssrc() else {
                     continue;
-                }
+                };
+                subscription.report_at = Some(now + REPORT_INTERVAL);
                 let (ntp, rtp) = clock.at(now, stream.clock_rate);
                 let info = SenderInfo {
                     ntp,
@@ -459,8 +468,8 @@ impl Router {
                 if subscription.layer() > 0 && highest.is_none_or(|(most, _)| bitrate.0 > most) {
                     highest = Some((bitrate.0, key));
                 }
-                let cap = subscription.cold.cap;
-                if cap < subscription.cold.settings.quality && lowest.is_none_or(|(l, _)| cap < l) {
+                let cap = subscription.cap;
+                if cap < subscription.settings.quality && lowest.is_none_or(|(l, _)| cap < l) {
                     lowest = Some((cap, key));
                 }
             }
@@ -480,9 +489,9 @@ impl Router {
                 continue;
             };
             let current = quality_of(usize::from(subscription.layer()));
-            subscription.cold.cap = match advice {
-                Advice::Raise => step_up(subscription.cold.cap),
-                _ => step_down(lower(current, subscription.cold.cap)),
+            subscription.cap = match advice {
+                Advice::Raise => step_up(subscription.cap),
+                _ => step_down(lower(current, subscription.cap)),
             };
             self.timers.hurry = true;
         }

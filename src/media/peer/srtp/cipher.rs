@@ -296,15 +296,18 @@ fn gcm_rtcp_aad(header: &[u8], word: [u8; 4]) -> Option<[u8; 12]> {
 /// AES-GCM with its salt.
 pub(super) struct GcmKey {
     key: LessSafeKey,
-    salt: [u8; 12],
+    /// In the upper 96 bits.
+    salt: u128,
 }
 
 impl GcmKey {
     fn new(keys: &Keys) -> Option<Self> {
         let key = LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &keys.key).ok()?);
+        let mut salt = [0; 16];
+        salt[..12].copy_from_slice(&keys.salt[..12]);
         Some(Self {
             key,
-            salt: *keys.salt.first_chunk()?,
+            salt: u128::from_be_bytes(salt),
         })
     }
 
@@ -320,13 +323,7 @@ impl GcmKey {
     }
 
     fn nonce(&self, plain: u128) -> Nonce {
-        let mut nonce = self.salt;
-        for (byte, plain) in nonce
-            .iter_mut()
-            .zip(plain.to_be_bytes().into_iter().skip(4))
-        {
-            *byte ^= plain;
-        }
+        let [nonce @ .., _, _, _, _] = (self.salt ^ plain << 32).to_be_bytes();
         Nonce::assume_unique_for_key(nonce)
     }
 }

@@ -6,6 +6,7 @@ use super::agents::{Publisher, Subscriber};
 use super::world::World;
 use crate::command::PeerId;
 use crate::event::Event;
+use crate::rtp::packet::Fields;
 
 const SUBSCRIBERS: std::ops::Range<u64> = 2..42;
 
@@ -78,4 +79,31 @@ fn packets_of_a_track_that_ended_are_not_sent() {
         world.subscriber(11).packets() <= before + 10,
         "only those on their way"
     );
+}
+
+#[test]
+fn only_an_unfinished_frame_is_worth_waiting_for() {
+    let mut world = world(None);
+    world.run_ms(500);
+    let (now, node) = (world.now, &mut world.nodes[0]);
+    assert!(!node.router.awaits_end_of_frame(), "nothing waits");
+    let mut layers = node.router.tracks[0].layers.iter();
+    let stream = &layers.find(|layer| layer.is_live).expect("one is").stream;
+    let (ssrc, highest) = (stream.ssrc, stream.highest().expect("it is published"));
+    for (step, marker) in [(1, false), (2, false), (3, true), (4, false)] {
+        let mut packet = [0; 100];
+        let fields = Fields {
+            marker,
+            payload_type: 96,
+            sequence: (highest + step) as u16,
+            timestamp: 0,
+            ssrc,
+        };
+        fields.write(packet.first_chunk_mut().expect("fits"), false);
+        let taken = node
+            .router
+            .handle_rtp(now, PeerId(1), &mut packet, &mut node.wire);
+        assert_eq!(taken, Ok(()));
+        assert_eq!(node.router.awaits_end_of_frame(), !marker, "{step}");
+    }
 }

@@ -348,3 +348,13 @@ fn a_replaced_router_is_heard_by_other_nodes() {
         assert_eq!(replayed, 0, "seed {seed}");
     }
 }
+
+#[test]
+fn a_router_without_tracks_wakes_up_for_pings_only() {
+    let mut world = World::new(2, 1);
+    world.run_ms(10_300);
+    let router = &world.nodes[0].router;
+    let rest = router.deadline().expect("it has a link") - world.now;
+    assert!((500..=1_000).contains(&rest.as_millis()), "{rest:?}");
+    assert!(router.stats(world.now).links[0].is_up);
+}

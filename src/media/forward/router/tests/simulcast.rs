@@ -175,7 +175,7 @@ fn sender_reports_carry_the_publishers_clock() {
     world.run_ms(4_000);
     let subscriber = world.subscriber(2);
     let reports = &subscriber.sender_reports;
-    assert!(reports.len() >= 5, "{}", reports.len());
+    assert!((5..=7).contains(&reports.len()), "{}", reports.len());
     let (first, last) = (reports[0], reports[reports.len() - 1]);
     let by_ntp = ((last.1.ntp - first.1.ntp) as f64 / 4_294_967_296.0) * 1_000.0;
     let by_rtp = f64::from(last.1.rtp.wrapping_sub(first.1.rtp)) / 90.0;
