@@ -6,7 +6,6 @@ SHELL := /bin/bash
 VENV := tests/interop/.venv
 PAGE := src/node/page/dist/index.html
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-COMMA := ,
 # The newest that `go install` takes: later ones replace modules by forks that not every module proxy has.
 LIVEKIT := v1.13.5
 
@@ -97,13 +96,14 @@ fix: ## formats and applies the lints' suggestions
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-bench: setup page ## commits beside etcd, packets beside LiveKit's server and another build (AGAINST=PATH), idle nodes, builds; QUICK=1: three minutes, root needed
+bench: setup page ## commits beside etcd, packets beside LiveKit's server and another build (AGAINST=PATH), idle nodes, builds (also of OLD=commit); QUICK=1: three minutes, root needed
 	GOBIN=$(abspath $(TARGET))/livekit go install github.com/livekit/livekit-server/cmd/server@$(LIVEKIT)
 	cargo build --release --workspace --bin flotilla --bin bench-commits --bin bench-forward
 	$(TARGET)/release/bench-commits $(if $(QUICK),--writers 64 --rounds 1 --seconds 3)
 	$(TARGET)/release/bench-forward --livekit $(TARGET)/livekit/server $(if $(AGAINST),--against $(AGAINST)) \
-		$(if $(QUICK),--turns 5 --scenes video:250$(COMMA)audio:250) $(BENCH_ARGS)
+		$(if $(QUICK),--turns 6) $(BENCH_ARGS)
 	$(if $(QUICK),,tests/bench/builds.sh)
+	$(if $(OLD),tests/bench/builds.sh $(OLD))
 
 package: page ## a small archive with the program, for machines without Rust
 	cargo build --release --package flotilla-node --bin flotilla

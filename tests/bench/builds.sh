@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
-# What builds cost, from empty target folders: half an hour on two cores. Works on a clone of the last commit in a temporary
-# folder and prints lines for the table of `make bench`.
+# What builds cost, from empty target folders: a quarter of an hour on two cores. Works on a clone in a temporary folder
+# and prints lines for the table of `make bench`.
+# usage: builds.sh [COMMIT]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 page=src/node/page/dist/index.html
 git clone --quiet . "$scratch/source"
+git -C "$scratch/source" checkout --quiet --detach "$(git rev-parse "${1:-HEAD}")"
+name=${1:-flotilla}
 # The page is built by `make`; here it is only looked for.
 install -D "$page" "$scratch/source/$page"
 cd "$scratch/source"
@@ -24,13 +27,13 @@ measure() {
 }
 
 measure cargo build --package flotilla-node --bin flotilla
-echo "| first build for \`make demo\` | flotilla | ${clock%.*} s | | | 1 |"
+echo "| first build for \`make demo\` | $name | ${clock%.*} s | | 1 of 1 | |"
 
 cargo test --quiet --package flotilla-media --lib >/dev/null 2>&1
 echo 'const _: () = assert!(LAYERS_MAX > 0);' >>src/media/forward/select.rs
 measure cargo test --package flotilla-media --lib
-echo "| edit one line in \`src/media\`, run its tests | flotilla | $clock s | | | 1 |"
+echo "| edit one line in \`src/media\`, run its tests | $name | $clock s | | 1 of 1 | |"
 
 rm -rf "$CARGO_TARGET_DIR"
 measure cargo build --release --package flotilla-node --bin flotilla
-echo "| release binary, processor time | flotilla | $processor min | | | 1 |"
+echo "| release binary, processor time | $name | $processor min | | 1 of 1 | |"

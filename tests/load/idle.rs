@@ -18,7 +18,7 @@ const SETTLED: Duration = Duration::from_secs(12);
 const WINDOWS: u32 = 5;
 
 /// Runs three nodes of each build side by side, so that a shared machine is as fast for one as for the other, and
-/// adds their mean memory and processor time to the table.
+/// adds their memory and their mean processor time to the table.
 pub(crate) fn measure(
     table: &mut Table,
     builds: &[(&'static str, &Path)],
@@ -50,10 +50,11 @@ pub(crate) fn measure(
         core.finish()?;
     }
     for ((name, _), cluster) in builds.iter().zip(&clusters) {
-        let bytes: u64 = processes(cluster).map(resident_bytes).sum::<Result<_>>()?;
-        let megabytes = bytes as f64 / 1e6 / cluster.nodes.len() as f64;
-        let row = Row::new("memory of an idle node", Unit::Megabytes);
-        table.add(row, name, Some(megabytes));
+        for process in processes(cluster) {
+            let megabytes = resident_bytes(process)? as f64 / 1e6;
+            let row = Row::new("memory of an idle node", Unit::Megabytes);
+            table.add(row, name, Some(megabytes));
+        }
     }
     Ok(())
 }

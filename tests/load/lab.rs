@@ -14,7 +14,7 @@ use testkit::token::{KEY, SECRET};
 
 use crate::Arguments;
 use crate::idle;
-use crate::measure::Report;
+use crate::measure::{MORE_TRACKS, Report};
 use crate::network::{End, Network, SERVER_ADDRESS, SERVER_CORE};
 use crate::scene::Scene;
 use crate::sealing::Sealing;
@@ -174,7 +174,7 @@ fn measure(arguments: &Arguments, kinds: &[Kind], scene: Scene, table: &mut Tabl
             .collect()
     });
     for (side, bytes) in sides.iter().zip(joined) {
-        table.add_memory(scene, side.name, bytes?);
+        table.add_memory("a subscriber", scene, side.name, bytes?);
     }
     for _ in 0..arguments.turns {
         for side in &mut sides {
@@ -184,7 +184,14 @@ fn measure(arguments: &Arguments, kinds: &[Kind], scene: Scene, table: &mut Tabl
             table.add_figure(&figure);
         }
     }
-    sides.into_iter().try_for_each(Side::finish)
+    for mut side in sides {
+        if matches!(scene, Scene::Video(_)) && side.name != LIVEKIT {
+            let bytes = side.add_tracks(scene)?;
+            table.add_memory("a further subscription", scene, side.name, bytes);
+        }
+        side.finish()?;
+    }
+    Ok(())
 }
 
 /// A server and its clients.
@@ -238,17 +245,31 @@ impl Side {
     fn join(&mut self, scene: Scene) -> Result<f64> {
         let line = self.line()?;
         let few: usize = line.strip_prefix("few ").context("few")?.parse()?;
+        self.memory_of_each(scene.subscribers().saturating_sub(few))
+    }
+
+    /// Has more tracks published. Gives the memory that each new subscription took.
+    fn add_tracks(&mut self, scene: Scene) -> Result<f64> {
+        self.ask("more")?;
+        self.memory_of_each(scene.subscribers() * MORE_TRACKS)
+    }
+
+    /// Bytes by which the server grows until the clients are ready, divided by `count`.
+    fn memory_of_each(&mut self, count: usize) -> Result<f64> {
         let before = resident_bytes(self.server.process.id())?;
         self.expect("ready")?;
         let after = resident_bytes(self.server.process.id())?;
-        let others = scene.subscribers().saturating_sub(few).max(1);
-        Ok(after.saturating_sub(before) as f64 / others as f64)
+        Ok(after.saturating_sub(before) as f64 / count.max(1) as f64)
+    }
+
+    fn ask(&mut self, line: &str) -> Result<()> {
+        let stdin = self.client.stdin.as_mut().context("piped")?;
+        Ok(writeln!(stdin, "{line}")?)
     }
 
     fn turn(&mut self) -> Result<(Report, Cost)> {
         let process = self.server.process.id();
-        let stdin = self.client.stdin.as_mut().context("piped")?;
-        writeln!(stdin, "turn")?;
+        self.ask("turn")?;
         self.expect("begin")?;
         let (sealing, begin) = (Sealing::start(SERVER_CORE)?, cpu_ns(process)?);
         self.expect("end")?;

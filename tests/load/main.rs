@@ -6,8 +6,8 @@
 //! clients' CPU time, and the kernel's for them, is not part of any figure. Beside each run a loop of
 //! sealed packets tells how fast the server's core is, because shared machines change their speed.
 //!
-//! Another build of Flotilla (`--against PATH`) and LiveKit's server (`--livekit PATH`) take turns of two
-//! seconds with this one, with the same clients, the same packets and the same rates.
+//! Another build of Flotilla (`--against PATH`) and LiveKit's server (`--livekit PATH`) take turns of a
+//! second with this one, with the same clients, the same packets and the same rates.
 
 mod idle;
 #[expect(clippy::print_stdout, reason = "the table is what the program is for")]
@@ -36,13 +36,13 @@ struct Arguments {
     rate: usize,
     /// Turns that each server has in a scene. A turn is short, so that all servers have their share of the
     /// moments in which a shared machine is slow.
-    #[arg(long, default_value_t = 15)]
+    #[arg(long, default_value_t = 40)]
     turns: usize,
     /// Seconds measured in a turn.
-    #[arg(long, default_value_t = 2)]
+    #[arg(long, default_value_t = 1)]
     seconds: u64,
     /// Milliseconds of traffic before that.
-    #[arg(long, default_value_t = 500)]
+    #[arg(long, default_value_t = 200)]
     warmup_ms: u64,
     /// Seconds for which three idle nodes are measured; 0: not at all.
     #[arg(long, default_value_t = 10)]

@@ -1,5 +1,6 @@
 //! The client side of `bench-forward`: one publisher, N subscribers, every packet counted.
 
+use std::collections::HashSet;
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,6 +27,8 @@ const START_MAX: Duration = Duration::from_secs(120);
 const FIRST_SHARE: usize = 10;
 /// One frame of so many is sent between turns.
 const FRAMES_PER_RESTING: u32 = 10;
+/// Tracks that are added after the turns, for the memory that a subscription takes.
+pub(crate) const MORE_TRACKS: usize = 4;
 /// Time in which what the first ones caused settles.
 const SETTLED: Duration = Duration::from_secs(1);
 
@@ -54,6 +57,7 @@ pub(crate) struct Report {
 
 /// Runs the clients and prints `few` with how many came first, `ready` when all receive, and for each line of
 /// input `begin`, `end` and a report. In between the publisher sends little, since other servers have their turns.
+/// The line `more` adds [`MORE_TRACKS`] instead, and is answered by `ready`.
 pub(crate) fn clients(url: &str, arguments: &Arguments) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -112,15 +116,7 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
             let (running, latencies) = (running.clone(), latencies.clone());
             tokio::spawn(receive(client, scene, running, latencies));
         }
-        let deadline = Instant::now() + START_MAX;
-        while running.load(Ordering::Relaxed) < wanted {
-            ensure!(
-                Instant::now() < deadline && !sending.is_finished(),
-                "only {} of {wanted} subscribers receive",
-                running.load(Ordering::Relaxed)
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        all_receive(&running, wanted).await?;
         if wanted == few as u64 {
             tokio::time::sleep(SETTLED).await;
             say(&format!("few {few}"));
@@ -138,8 +134,17 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
     });
     loop {
         rests.store(true, Ordering::Relaxed);
-        if turns.recv().await.is_none() {
+        let Some(line) = turns.recv().await else {
             return Ok(());
+        };
+        if line == "more" {
+            for tracks in 2..=1 + MORE_TRACKS {
+                let (_, sender) = publisher.publish("more", scene.mime()).await?;
+                tokio::spawn(publish(scene, sender, rate, rests.clone(), Arc::default()));
+                all_receive(&running, (count * tracks) as u64).await?;
+            }
+            say("ready");
+            continue;
         }
         rests.store(false, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(arguments.warmup_ms)).await;
@@ -178,6 +183,22 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
             latency_us_p99: p99,
         };
         say(&serde_json::to_string(&report)?);
+    }
+}
+
+/// Waits until `wanted` subscriptions have had a packet.
+async fn all_receive(running: &AtomicU64, wanted: u64) -> Result<()> {
+    let deadline = Instant::now() + START_MAX;
+    loop {
+        let running = running.load(Ordering::Relaxed);
+        if running >= wanted {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "only {running} of {wanted} subscriptions receive"
+        );
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -227,16 +248,16 @@ async fn publish(
     Ok(())
 }
 
-/// Notes when a subscriber begins to receive and how long samples were under way.
+/// Notes when a subscriber begins to receive each track, and how long samples were under way.
 async fn receive(
     mut client: Client,
     scene: Scene,
     running: Arc<AtomicU64>,
     latencies: tokio::sync::mpsc::Sender<u64>,
 ) {
-    let mut runs = false;
+    let mut tracks = HashSet::new();
     while let Some(packet) = client.packets.recv().await {
-        if !std::mem::replace(&mut runs, true) {
+        if tracks.insert(packet.track) {
             running.fetch_add(1, Ordering::Relaxed);
         }
         // At the end: servers rewrite the beginning, and some send packets of nothing but padding.
@@ -246,9 +267,7 @@ async fn receive(
             let _ = latencies.try_send(now_us().saturating_sub(u64::from_be_bytes(*sent)));
         }
     }
-    if runs {
-        running.fetch_sub(1, Ordering::Relaxed);
-    }
+    running.fetch_sub(tracks.len() as u64, Ordering::Relaxed);
 }
 
 /// Begins a VP8 packet with a 15-bit picture id; every frame a key frame, so that a subscriber can start.

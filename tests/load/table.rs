@@ -200,9 +200,15 @@ impl Table {
         self.push(row, figure.server, value);
     }
 
-    /// Resident memory of each subscriber.
-    pub(crate) fn add_memory(&mut self, scene: Scene, server: &'static str, bytes: f64) {
-        let row = Row::new(&format!("memory of a subscriber, {scene}"), Unit::Kilobytes);
+    /// Resident memory of one subscriber or subscription.
+    pub(crate) fn add_memory(
+        &mut self,
+        what: &str,
+        scene: Scene,
+        server: &'static str,
+        bytes: f64,
+    ) {
+        let row = Row::new(&format!("memory of {what}, {scene}"), Unit::Kilobytes);
         self.add(row, server, Some(bytes / 1e3));
     }
 
@@ -243,29 +249,42 @@ fn quantile(mut values: Vec<f64>, share: f64) -> Option<f64> {
     Some(below + (above - below) * at.fract())
 }
 
+/// Each of `ours` divided by the other's value of the same round, unless the core changed its speed
+/// in between: the median, and the quartiles if there are several.
+fn ratio(ours: &[Value], others: &[Value]) -> Option<String> {
+    let pairs = ours.iter().zip(others).filter_map(|(ours, other)| {
+        let speeds = ours.sealing_ns.zip(other.sealing_ns);
+        let is_steady = speeds.is_none_or(|(a, b)| a.max(b) <= a.min(b) * (1.0 + SPEED_CHANGE_MAX));
+        is_steady.then_some(ours.value? / other.value?)
+    });
+    let pairs: Vec<f64> = pairs.collect();
+    let at = |share| quantile(pairs.clone(), share);
+    Some(match pairs[..] {
+        [only] => format!("{only:.2}"),
+        _ => format!("{:.2} ({:.2} to {:.2})", at(0.5)?, at(0.25)?, at(0.75)?),
+    })
+}
+
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
             "\nMedians over the turns, without those in which the core was slow. The ratio is this build's figure \
-             divided by the other's.\n"
+             divided by the other's: median and quartiles over the rounds in which the core kept its speed.\n"
         )?;
         writeln!(f, "| what | server | figure | quartiles | turns | ratio |")?;
         writeln!(f, "|---|---|---|---|---|---|")?;
         for (row, servers) in &self.rows {
             let values = counted(servers);
-            let figure = |server| quantile(values.get(server).cloned().unwrap_or_default(), 0.5);
-            let ours = figure(OURS);
+            let ours = servers.get(OURS);
             for (server, all) in servers {
                 let values = &values[server];
                 let write = |share| {
                     let value = quantile(values.clone(), share);
                     value.map_or_else(|| "none".to_owned(), |value| row.unit.write(value))
                 };
-                let ratio = match (ours, figure(server)) {
-                    (Some(ours), Some(other)) if *server != OURS => format!("{:.2}", ours / other),
-                    _ => String::new(),
-                };
+                let ours = ours.filter(|_| *server != OURS);
+                let ratio = ours.and_then(|ours| ratio(ours, all)).unwrap_or_default();
                 writeln!(
                     f,
                     "| {} | {server} | {} | {} to {} | {} of {} | {ratio} |",
@@ -320,7 +339,7 @@ mod tests {
             table.add_figure(&figure(BEFORE, before, lost, sealing));
         }
         let text = table.to_string();
-        let expected = "| before | 166667 | 145833 to 208333 | 3 of 5 | 3.00 |";
+        let expected = "| before | 166667 | 145833 to 208333 | 3 of 5 | 3.00 (2.50 to 3.50) |";
         assert!(text.contains(expected), "{text}");
         assert!(text.contains("| flotilla | 500000 |"), "{text}");
     }
