@@ -7,6 +7,8 @@
 //! rounds; prints operations per second, median and 99th percentile, and our ratio: the median over
 //! the rounds, and the round in which we did worst.
 
+#[path = "../../src/node/allocator.rs"]
+mod allocator;
 mod cluster;
 mod kv;
 mod measure;
@@ -18,14 +20,13 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 
-use mimalloc::MiMalloc;
-
+use crate::allocator::{Allocator, use_small_pages};
 use crate::cluster::{Cluster, Kind};
 use crate::measure::{Figures, Ratios, median, run};
 
 /// The one that `flotilla` has.
 #[global_allocator]
-static ALLOCATOR: MiMalloc = MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 #[derive(Parser)]
 #[command(about = "Commits per second of three nodes, beside etcd's")]
@@ -63,6 +64,10 @@ enum Role {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
+    // Nodes only: etcd would inherit it from the client.
+    if arguments.role.is_some() {
+        use_small_pages();
+    }
     tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
         .with_writer(std::io::stderr)
