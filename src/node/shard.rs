@@ -695,7 +695,7 @@ impl Shard {
         let since = *self.queued_since.get_or_insert(now);
         let waited = now.saturating_duration_since(since);
         debug_assert!(GATHER < WINDOW);
-        if queued < GATHER_MIN || waited >= GATHER {
+        if queued < GATHER_MIN || waited >= GATHER || !engine.awaits_end_of_frame() {
             self.flush(engine);
         }
     }

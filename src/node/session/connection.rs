@@ -22,7 +22,7 @@ use crate::telemetry::Metrics;
 
 /// Responses waiting for a socket. A client that does not read this many is cut off and may resume.
 const OUTGOING_MAX: usize = 1024;
-/// How often the server pings.
+/// How often the server pings a silent client. SDKs send their own pings more often.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest time that one write may take while the client goes on reading. One that stops is cut off earlier, by
 /// [`crate::tcp::stream::Stream`].
@@ -236,8 +236,8 @@ struct Pump {
 
 impl Pump {
     async fn run(&mut self, mut responses: mpsc::Receiver<Outgoing>) -> &'static str {
-        let mut ping = tokio::time::interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
         let mut heard = Instant::now();
+        let mut pinged = heard;
         loop {
             tokio::select! {
                 frame = self.socket.recv() => {
@@ -270,7 +270,8 @@ impl Pump {
                         return "the session let go";
                     }
                 },
-                _ = ping.tick() => {
+                () = tokio::time::sleep_until(heard.max(pinged) + PING_INTERVAL) => {
+                    pinged = Instant::now();
                     if heard.elapsed() > self.config.silence_max {
                         self.config
                             .metrics

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use flotilla_media::index::IdHasher;
 use flotilla_media::transmit::Datagram;
 
-/// No datagram.
+/// No datagram, or no group.
 const NONE: u32 = u32::MAX;
 
 /// Chains of datagrams.
@@ -16,10 +16,8 @@ pub(super) struct Groups {
     groups: Vec<Group>,
     /// Datagram that follows each one to the same destination.
     next: Vec<u32>,
-    /// Open addressing by destination over a power of two. Entries of earlier queues carry another
-    /// stamp and count as empty.
-    slots: Vec<Slot>,
-    stamp: u32,
+    /// Groups by destination: open addressing over a power of two.
+    slots: Vec<u32>,
 }
 
 /// One destination.
@@ -31,27 +29,16 @@ pub(super) struct Group {
     last: u32,
 }
 
-#[derive(Clone, Copy, Default)]
-struct Slot {
-    stamp: u32,
-    group: u32,
-}
-
 impl Groups {
     /// Sorts a queue's datagrams.
     pub(super) fn fill(&mut self, datagrams: &[Datagram]) {
         self.groups.clear();
         self.next.clear();
         self.next.resize(datagrams.len(), NONE);
-        let slots = (datagrams.len() * 2).next_power_of_two().max(64);
-        if self.slots.len() < slots {
-            self.slots = vec![Slot::default(); slots];
-        }
-        self.stamp = self.stamp.wrapping_add(1);
-        if self.stamp == 0 {
-            self.slots.fill(Slot::default());
-            self.stamp = 1;
-        }
+        // Written from front to back, which also brings it into the cache.
+        self.slots.clear();
+        self.slots
+            .resize((datagrams.len() * 2).next_power_of_two(), NONE);
         let mut last: Option<usize> = None;
         for (index, datagram) in datagrams.iter().enumerate() {
             // Frames come whole: mostly it goes where the one before it goes.
@@ -88,11 +75,8 @@ impl Groups {
         let mut at = hash(to) as usize & mask;
         loop {
             let slot = self.slots[at];
-            if slot.stamp != self.stamp {
-                self.slots[at] = Slot {
-                    stamp: self.stamp,
-                    group: self.groups.len() as u32,
-                };
+            if slot == NONE {
+                self.slots[at] = self.groups.len() as u32;
                 self.groups.push(Group {
                     to,
                     first: index,
@@ -100,7 +84,7 @@ impl Groups {
                 });
                 return self.groups.len() - 1;
             }
-            let group = slot.group as usize;
+            let group = slot as usize;
             if self.groups[group].to == to {
                 self.append(group, index);
                 return group;
@@ -173,19 +157,6 @@ mod tests {
                 .collect();
             // 500 balls in 1,024 boxes at random: 395 boxes.
             assert!(slots.len() > 350, "{}", slots.len());
-        }
-    }
-
-    #[test]
-    fn stamps_may_wrap() {
-        let mut groups = Groups {
-            stamp: u32::MAX - 1,
-            ..Groups::default()
-        };
-        for _ in 0..4 {
-            groups.fill(&[datagram(1), datagram(2), datagram(1)]);
-            assert_eq!(groups.groups().len(), 2);
-            assert_eq!(groups.next(0), Some(2));
         }
     }
 }
