@@ -53,7 +53,7 @@ impl Clock {
     }
 }
 
-fn wall() -> Duration {
+pub(crate) fn wall() -> Duration {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     since_epoch.unwrap_or_default()
 }

@@ -13,12 +13,14 @@ use flotilla_model::command::Command;
 use flotilla_model::id::{NodeId, RequestId};
 use openraft::{ChangeMembers, Instant as _};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
+use crate::beat::beat;
 use crate::error::ProposeError;
 use crate::group::Group;
 use crate::membership::Done;
 use crate::stop::stopped;
+use crate::timers;
 use crate::types::Metrics;
 
 /// How late a deadline may be met.
@@ -46,6 +48,7 @@ impl Duty {
         };
         tokio::select! {
             () = stopped(&mut stop) => {}
+            () = timers::run(&self.group.core) => {}
             () = self.announce() => {}
             () = self.expire() => {}
             () = self.snapshots() => {}
@@ -60,8 +63,7 @@ impl Duty {
 
     async fn expire(&self) {
         let core = &self.group.core;
-        let mut tick = interval(EXPIRE_TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = beat(EXPIRE_TICK);
         loop {
             tick.tick().await;
             let due = core.history.state().next_deadline();
@@ -79,8 +81,7 @@ impl Duty {
 
     async fn snapshots(&self) {
         let core = &self.group.core;
-        let mut tick = interval(Duration::from_secs(1));
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = beat(Duration::from_secs(1));
         loop {
             tick.tick().await;
             let bytes = core.progress.bytes_since_snapshot.load(Ordering::Relaxed);
@@ -139,8 +140,7 @@ enum Step {
 
 impl Voters {
     async fn keep(mut self) {
-        let mut tick = interval(VOTERS_TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = beat(VOTERS_TICK);
         loop {
             tick.tick().await;
             let Some((metrics, since)) = self.look() else {

@@ -34,6 +34,7 @@ use crate::proposer::{COMMAND_MAX, Driver, Leader, Stamp, append};
 use crate::reader::{READS_MAX, Reader, Waiting};
 use crate::status::StateHash;
 use crate::stop::stopped;
+use crate::timers::LeaderContact;
 use crate::types::{Batch, Member, Metrics, StoredMembership, TypeConfig};
 
 /// How long a stopping leader waits for another to take over.
@@ -57,6 +58,7 @@ pub(crate) struct Core {
     pub(crate) pending: Arc<Pending>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) stamp: Arc<Stamp>,
+    pub(crate) leader_contact: LeaderContact,
     pub(crate) stop: watch::Sender<bool>,
     /// Changes of membership go one after the other.
     pub(crate) changing: Mutex<()>,
@@ -177,6 +179,7 @@ impl Group {
             history,
             pending,
             progress,
+            leader_contact: LeaderContact::default(),
             stop: watch::Sender::new(false),
             changing: Mutex::default(),
             receiving: Mutex::default(),
@@ -492,14 +495,12 @@ impl Group {
     /// Resolves with the reason when the group has stopped on this node: by itself, because the
     /// storage failed or a log entry cannot be read, or by [`Group::shutdown`].
     pub async fn stopped(&self) -> String {
-        let mut metrics = self.core.raft.metrics();
-        loop {
-            if let Err(error) = &metrics.borrow_watched().running_state {
-                return error.to_string();
-            }
-            if metrics.changed().await.is_err() {
-                return "openraft is gone".to_owned();
-            }
+        // These change rarely, and end with openraft. The full metrics change with every message.
+        let mut roles = self.core.raft.server_metrics();
+        while roles.changed().await.is_ok() {}
+        match self.core.metrics().running_state {
+            Err(error) => error.to_string(),
+            Ok(()) => "openraft is gone".to_owned(),
         }
     }
 

@@ -11,6 +11,7 @@
 //! openraft is named nowhere above this crate.
 
 mod auth;
+pub mod beat;
 mod blocking;
 mod channels;
 mod clock;
@@ -31,10 +32,10 @@ mod pending;
 mod proposer;
 mod proto;
 mod reader;
-mod runtime;
 mod service;
 mod status;
 mod stop;
+mod timers;
 mod types;
 mod weight;
 #[cfg(feature = "fuzzing")]

@@ -2,10 +2,10 @@
 //!
 //! openraft makes one [`Connection`] per peer and purpose; all use the pool in [`crate::channels`].
 //! Replication is one long gRPC stream per peer, so that the next append is on its way while the
-//! peer still writes the last one to disk; heartbeats, votes and transfers are single calls on
-//! another connection, so that they wait behind no append; snapshots go in chunks on a third. Every
-//! call has a deadline, and a peer that answers late holds up nobody but itself, because each has
-//! its own task.
+//! peer still writes the last one to disk. Heartbeats have a stream on another connection, so that
+//! they wait behind no append; votes and transfers are single calls there. Snapshots go in chunks
+//! on a third. Every call has a deadline, and each peer has its own task, so a late one holds up
+//! no other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -111,6 +111,14 @@ pub(crate) struct Connection {
     target: NodeId,
     member: Member,
     purpose: Purpose,
+    /// The stream of the last heartbeat, if the peer accepted that.
+    heartbeats: Option<AppendStream>,
+}
+
+/// Both directions of an `Append` call.
+struct AppendStream {
+    outgoing: mpsc::Sender<proto::AppendRequest>,
+    responses: Streaming<proto::AppendResponse>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -136,6 +144,7 @@ impl Network {
             target,
             member: member.clone(),
             purpose,
+            heartbeats: None,
         }
     }
 
@@ -202,6 +211,39 @@ impl Connection {
         }
     }
 
+    async fn open(&self, first: AppendEntriesRequest<TypeConfig>) -> Result<AppendStream, Status> {
+        let mut client = self.client()?;
+        let (outgoing, body) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
+        // There is room, and the other end is `body`.
+        let _ = outgoing.send(first.into()).await;
+        let opening = client.append(self.request(ReceiverStream::new(body)));
+        let responses = within(self.network.deadlines.call, opening).await?;
+        Ok(AppendStream {
+            outgoing,
+            responses,
+        })
+    }
+
+    /// Sends a heartbeat on the stream of the one before, which spares the headers and the proof of
+    /// a new call. A heartbeat that fails or is given up ends the stream: its late answer must not
+    /// confirm a later one.
+    async fn heartbeat(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResult, Status> {
+        let mut stream = match self.heartbeats.take() {
+            Some(stream) => {
+                // If the stream has ended, its responses say why.
+                let _ = stream.outgoing.send(request.into()).await;
+                stream
+            }
+            None => self.open(request).await?,
+        };
+        let result = append_result(stream.responses.message().await?)?;
+        self.heartbeats = result.is_ok().then_some(stream);
+        Ok(result)
+    }
+
     /// Opens the replication stream once there is a request, and answers its responses in order.
     ///
     /// openraft's pause after failures comes before a request. Whoever connects without waiting for one
@@ -219,16 +261,12 @@ impl Connection {
         let deadlines = Arc::clone(&self.network.deadlines);
         let failed =
             |status: &Status| self.failed(RPCTypes::AppendEntries, deadlines.append, status);
-        let mut client = self.client().map_err(|status| failed(&status))?;
-        let (outgoing, body) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
         let mut in_flight = VecDeque::with_capacity(APPENDS_IN_FLIGHT_MAX);
         in_flight.push_back(InFlight::new(&first));
-        // There is room, and the other end is `body`.
-        let _ = outgoing.send(first.into()).await;
-        let opening = client.append(self.request(ReceiverStream::new(body)));
-        let responses = within(deadlines.call, opening)
-            .await
-            .map_err(|status| failed(&status))?;
+        let AppendStream {
+            outgoing,
+            responses,
+        } = self.open(first).await.map_err(|status| failed(&status))?;
         let pipeline = Pipeline {
             requests: Some(requests),
             outgoing: Some(outgoing),
@@ -335,8 +373,7 @@ where
         response: Result<Option<proto::AppendResponse>, Status>,
     ) -> Result<AppendResult, Status> {
         self.in_flight.pop_front();
-        let response = response?.ok_or_else(|| Status::unavailable("peer ended the stream"))?;
-        append_result(response)
+        append_result(response?)
     }
 }
 
@@ -354,8 +391,9 @@ async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
-fn append_result(response: proto::AppendResponse) -> Result<AppendResult, Status> {
+fn append_result(response: Option<proto::AppendResponse>) -> Result<AppendResult, Status> {
     use proto::append_response::Result as Wire;
+    let response = response.ok_or_else(|| Status::unavailable("peer ended the stream"))?;
     match response.result {
         Some(Wire::Matched(matched)) => Ok(Ok(matched.id.map(Into::into))),
         Some(Wire::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(id.into()))),
@@ -378,13 +416,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             .map(|entry| entry.log_id)
             .or(request.prev_log_id);
         let deadline = option.hard_ttl();
-        let call = async {
-            let mut client = self.client()?;
-            let request = self.request(proto::AppendRequest::from(request));
-            let response = within(deadline, client.heartbeat(request)).await?;
-            append_result(response)
-        };
-        match call.await {
+        let call = async { self.heartbeat(request).await.map(Response::new) };
+        match within(deadline, call).await {
             Ok(Ok(matched)) if matched == last => Ok(AppendEntriesResponse::Success),
             Ok(Ok(matched)) => Ok(AppendEntriesResponse::PartialSuccess(matched)),
             Ok(Err(StreamAppendError::Conflict(_))) => Ok(AppendEntriesResponse::Conflict),

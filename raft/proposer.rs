@@ -25,8 +25,9 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
+use crate::beat::beat;
 use crate::clock::Clock;
 use crate::error::ProposeError;
 use crate::forward::{Forwarder, Verdict};
@@ -173,8 +174,7 @@ impl Driver {
 impl Running {
     async fn run(mut self) {
         let mut leaders = self.driver.raft.server_metrics();
-        let mut overdue = tokio::time::interval(OVERDUE_TICK);
-        overdue.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut overdue = beat(OVERDUE_TICK);
         loop {
             self.dispatch().await;
             let may_send = self.may_send();

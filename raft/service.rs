@@ -29,6 +29,7 @@ use crate::proto::propose_response::Outcome;
 use crate::proto::snapshot_chunk::Part;
 use crate::reader::confirmed_index;
 use crate::stop::stopped;
+use crate::timers::LeaderContact;
 use crate::types::{Batch, Snapshot, TypeConfig};
 
 /// Forwarded batches of one node that are under way; further ones wait in its stream.
@@ -84,10 +85,11 @@ impl Consensus for Service {
                 .ok()
         });
         let results = core.raft.stream_append(requests);
+        let contact = core.leader_contact.clone();
         Ok(Response::new(
             results
-                .map(|result| match result {
-                    Ok(result) => Ok(append_response(result)),
+                .map(move |result| match result {
+                    Ok(result) => Ok(append_response(result, &contact)),
                     Err(error) => Err(fatal(error)),
                 })
                 .boxed(),
@@ -113,7 +115,7 @@ impl Consensus for Service {
             }
             response => response.into_stream_result(previous, last),
         };
-        Ok(Response::new(append_response(result)))
+        Ok(Response::new(append_response(result, &core.leader_contact)))
     }
 
     async fn vote(
@@ -192,7 +194,11 @@ impl Consensus for Service {
 
 fn append_response(
     result: Result<Option<crate::types::LogId>, StreamAppendError<TypeConfig>>,
+    contact: &LeaderContact,
 ) -> proto::AppendResponse {
+    if result.is_ok() {
+        contact.note();
+    }
     let result = match result {
         Ok(id) => AppendResult::Matched(proto::Matched {
             id: id.map(Into::into),

@@ -18,7 +18,6 @@ openraft::declare_raft_types!(
         R = (),
         NodeId = NodeId,
         Node = Member,
-        AsyncRuntime = crate::runtime::Runtime,
 );
 
 pub(crate) type LeaderId = openraft::alias::CommittedLeaderIdOf<TypeConfig>;

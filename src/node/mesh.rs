@@ -27,12 +27,14 @@ use crate::telemetry::Metrics;
 mod delay;
 pub mod enroll;
 mod link;
+mod looks;
 mod pulse;
 mod queue;
 mod service;
 mod sign;
 mod tunnel;
 
+pub use looks::Looks;
 pub use pulse::{Ailing, Signs};
 pub use service::{Claims, MeshService, ServiceConfig, crash};
 pub use sign::{Question, Sign, SignBook};

@@ -16,11 +16,11 @@ use flotilla_media::via;
 use flotilla_model::State;
 use flotilla_model::command::Command;
 use flotilla_model::id::{BootId, NodeId};
+use flotilla_raft::beat::beat;
 use flotilla_raft::{FeedError, Group};
 use tracing::{debug, info, warn};
 
 use super::lease::Lease;
-use crate::clock::beat;
 use crate::moving::{KEPT, Means};
 use crate::session::{Sessions, new_request};
 use crate::shard::Order;

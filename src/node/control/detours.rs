@@ -16,17 +16,14 @@ use std::time::{Duration, Instant};
 use flotilla_media::command::Command;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::Group;
+use flotilla_raft::beat::beat;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
 use tracing::info;
 
-use crate::clock::beat;
-use crate::mesh::{Finding, Mesh, VERSION_OF_DETOURS};
+use crate::mesh::{Finding, Looks, Mesh, VERSION_OF_DETOURS};
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
 
-/// How often the signs are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_millis(25);
 /// How often the node on the way is asked whether it still hears the other one, and shards are told
 /// again: one may have a new engine.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(1000);
@@ -217,9 +214,8 @@ pub async fn watch(
 ) {
     let mut detours = Detours::new(bound);
     let mut questions = JoinSet::new();
-    let mut look = beat(LOOK_INTERVAL);
-    let mut tell = tokio::time::interval(CONFIRM_INTERVAL);
-    tell.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut look = Looks::new(mesh.signs(), bound);
+    let mut tell = beat(CONFIRM_INTERVAL);
     loop {
         let steps = tokio::select! {
             _ = look.tick() => detours.look(Instant::now(), &peers(&group, &mesh)),

@@ -12,14 +12,16 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Rehome};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_raft::Group;
+use flotilla_raft::beat::next_beat;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use crate::clock::beat;
 use crate::hub::Hub;
 use crate::session::inbox::Message;
 use crate::session::new_request;
 
+/// How often a serving node looks whether it is to drain.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often participants are picked.
 const STEP: Duration = Duration::from_millis(50);
 /// After this time a move that has not happened is asked for again.
@@ -122,9 +124,9 @@ impl Plan {
 
 /// Picks moves while this node is draining and gives them to `moves`, until the task is dropped.
 pub async fn watch(mut plan: Plan, group: Group, moves: mpsc::Sender<Vec<Rehome>>) {
-    let mut step = beat(STEP);
     loop {
-        step.tick().await;
+        let period = plan.since.map_or(LOOK_INTERVAL, |_| STEP);
+        tokio::time::sleep_until(next_beat(period)).await;
         let picked = plan.pick(Instant::now(), &group.state());
         if !picked.is_empty() && moves.send(picked).await.is_err() {
             return;

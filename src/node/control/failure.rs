@@ -18,12 +18,8 @@ use super::detector::Case;
 pub use super::judge::FailureConfig;
 use super::judge::{ASK_AGAIN, Judge, Step, View};
 use super::takeovers::Takeovers;
-use crate::clock::beat;
-use crate::mesh::Mesh;
+use crate::mesh::{Looks, Mesh};
 use crate::session::new_request;
-
-/// How often the signs are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The watcher.
 pub struct Watch {
@@ -31,6 +27,7 @@ pub struct Watch {
     mesh: Mesh,
     takeovers: Takeovers,
     judge: Judge,
+    looks: Looks,
     /// Cases that witnesses are being asked about.
     answers: JoinSet<Case>,
     /// Verdicts on their way into the log, and pauses; each ends with whom it was about.
@@ -48,6 +45,7 @@ impl Watch {
         config: FailureConfig,
     ) -> Self {
         Self {
+            looks: Looks::new(mesh.signs(), config.bound),
             group,
             mesh,
             takeovers,
@@ -59,11 +57,10 @@ impl Watch {
 
     /// Watches until the task is dropped.
     pub async fn run(mut self) {
-        let mut look = beat(LOOK_INTERVAL);
         let signs = self.mesh.signs().clone();
         loop {
             tokio::select! {
-                _ = look.tick() => signs.look(Instant::now(), LOOK_INTERVAL),
+                planned = self.looks.tick() => signs.look(Instant::now(), planned),
                 () = signs.changed() => {}
                 Some(answer) = self.answers.join_next() => {
                     if let Ok(case) = answer {

@@ -1,6 +1,6 @@
 //! Keeps this node's lease, and brings it back into service after it has lapsed.
 //!
-//! Drives [`super::guard::Guard`]: looks at the signs every few tens of milliseconds, and once a
+//! Drives [`super::guard::Guard`]: looks at the signs at each answer and by a timer, and once a
 //! lapsed lease has contact again, reads the log, writes this node's record anew if others took it
 //! for lost, waits until sessions that belong elsewhere by now have ended, and only then serves again.
 
@@ -20,15 +20,12 @@ use super::guard::{self, Deed, Guard, GuardConfig};
 use super::judge::View;
 use super::lease::Lease;
 use super::register;
-use crate::clock::beat;
 use crate::hub::Hub;
-use crate::mesh::{Ailing, Mesh};
+use crate::mesh::{Ailing, Looks, Mesh};
 use crate::session::inbox::Message;
 use crate::session::new_request;
 use crate::telemetry::Metrics;
 
-/// How often the lease is renewed. Well below the bound, or a late task costs the lease.
-const LOOK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long sessions that belong elsewhere may take to end.
 const STRAYS_MAX: Duration = Duration::from_secs(3);
 /// What the fence needs.
@@ -88,10 +85,15 @@ impl Fence {
 
     /// Keeps the lease until the task is dropped.
     pub async fn run(mut self) {
-        let mut look = beat(LOOK_INTERVAL);
+        let signs = self.mesh.signs().clone();
+        let mut looks = Looks::new(&signs, self.config.bound);
         loop {
+            if !*self.standing.borrow() {
+                looks.run_soon();
+            }
             tokio::select! {
-                _ = look.tick() => self.look(),
+                _ = looks.tick() => self.look(),
+                () = signs.answered() => self.look(),
                 returned = returned(&mut self.return_under_way) => self.return_ended(returned),
             }
         }

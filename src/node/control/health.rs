@@ -12,13 +12,13 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::{LeaveReason, ParticipantState};
 use flotilla_raft::Group;
+use flotilla_raft::beat::beat;
 use tracing::{info, warn};
 
-use crate::clock::beat;
 use crate::mesh::{Ailing, Ailment};
 
 /// How often the node looks at itself.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// A write to the disk that takes longer does not end. Ordinary ones take milliseconds, on a busy
 /// disk tenths of a second.
 const WRITE_MAX: Duration = Duration::from_secs(2);

@@ -13,9 +13,9 @@ use flotilla_model::command::Command;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_raft::Group;
+use flotilla_raft::beat::beat;
 use tracing::{debug, info, warn};
 
-use crate::clock::beat;
 use crate::hub::Hub;
 use crate::session::new_request;
 use crate::telemetry::Metrics;

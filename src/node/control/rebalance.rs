@@ -12,9 +12,9 @@ use flotilla_model::State;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_raft::Group;
+use flotilla_raft::beat::beat;
 use tracing::{info, warn};
 
-use crate::clock::beat;
 use crate::hub::Hub;
 use crate::session::inbox::Message;
 

@@ -51,16 +51,20 @@ impl Delays {
             .sum()
     }
 
+    /// The delays of the last few seconds, newest first.
+    pub(super) fn recent(&self, now: Instant) -> impl Iterator<Item = Duration> {
+        self.late
+            .iter()
+            .rev()
+            .take_while(move |(noticed, _)| now.saturating_duration_since(*noticed) < DOUBT)
+            .map(|(_, late)| *late)
+    }
+
     /// How much longer than usual others may be silent, since this process was late itself a moment ago.
     /// Processes that share a machine, or machines that share a host, are starved together and get
     /// their turns one after the other: who wakes up first must not condemn who wakes up last.
     pub(super) fn allowance(&self, now: Instant) -> Duration {
-        let recent = self
-            .late
-            .iter()
-            .rev()
-            .take_while(|(noticed, _)| now.saturating_duration_since(*noticed) < DOUBT);
-        let longest = recent.map(|(_, late)| *late).max().unwrap_or_default();
+        let longest = self.recent(now).max().unwrap_or_default();
         if longest < DOUBT_MIN {
             Duration::ZERO
         } else {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, NodeId};
+use flotilla_raft::beat::beat;
 use flotilla_raft::{Channels, Lane};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
@@ -19,7 +20,6 @@ use super::proto::mesh_client::MeshClient;
 use super::proto::{Frame, Heartbeat, Hello, LinkReply, LinkRequest, link_reply, link_request};
 use super::queue::{Posted, Waiting};
 use super::{Body, Health, Own, Signs, lock};
-use crate::clock::beat;
 use crate::receipt::Leg;
 use crate::telemetry::Metrics;
 
@@ -31,6 +31,8 @@ const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 const STREAM_QUEUE: usize = 256;
 /// How often the other end is asked for a sign of life. Smaller values find dead nodes sooner.
 const HEARTBEAT: Duration = Duration::from_millis(250);
+/// Least time between heartbeats while all nodes answer their pings, which say the same.
+const HEARTBEAT_CALM: Duration = Duration::from_millis(900);
 /// Without any answer for this long the stream is opened anew.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Longest wait for the welcome.
@@ -264,6 +266,7 @@ impl LinkTask {
         let started = Instant::now();
         let mut heard = Instant::now();
         let mut heartbeat = beat(HEARTBEAT);
+        let mut rests_until = started;
         loop {
             let has_unsent = self.kept.sent < self.kept.frames.len();
             tokio::select! {
@@ -297,6 +300,11 @@ impl LinkTask {
                     if heard.elapsed() > SILENCE_MAX {
                         return "no answer";
                     }
+                    let now = Instant::now();
+                    if now < rests_until && self.notes.signs.is_calm(HEARTBEAT) {
+                        continue;
+                    }
+                    rests_until = now + HEARTBEAT_CALM;
                     let token = u64::try_from(started.elapsed().as_micros()).unwrap_or_default();
                     let beat = LinkRequest {
                         message: Some(link_request::Message::Heartbeat(Heartbeat { token })),

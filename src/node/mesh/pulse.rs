@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, NodeId};
+use flotilla_raft::beat::beat;
 use flotilla_raft::{Channels, Lane};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
@@ -26,10 +27,9 @@ use super::proto::mesh_client::MeshClient;
 use super::proto::{Ailment, InquireRequest, PulseReply, PulseRequest, inquire_reply::Finding};
 use super::sign::{Question, Sign, SignBook};
 use super::{Own, lock};
-use crate::clock::beat;
 
 /// Pings per bound of silence: one or two may be lost or late before a node is suspected.
-const PINGS_PER_BOUND: u32 = 5;
+pub(super) const PINGS_PER_BOUND: u32 = 5;
 /// Pings handed to the stream ahead of its flow control. One that does not fit is left out.
 const STREAM_QUEUE: usize = 4;
 /// Pause between knocks at first. Falls: a dead process is known sooner, at more connections.
@@ -44,6 +44,7 @@ pub struct Signs {
     /// Written by pulse tasks, the service and failure detection; read by the control tasks.
     book: Arc<Mutex<SignBook>>,
     changed: Arc<Notify>,
+    answered: Arc<Notify>,
 }
 
 impl Signs {
@@ -68,6 +69,16 @@ impl Signs {
     /// Resolves when a process has been found gone or has come back.
     pub async fn changed(&self) {
         self.changed.notified().await;
+    }
+
+    /// Resolves when a node has answered a ping since the last call. For one task only.
+    pub async fn answered(&self) {
+        self.answered.notified().await;
+    }
+
+    /// See [`SignBook::is_calm`].
+    pub(super) fn is_calm(&self, within: Duration) -> bool {
+        lock(&self.book).is_calm(Instant::now(), within)
     }
 
     /// Something of a node arrived: its own ping.
@@ -268,5 +279,6 @@ impl PulseTask {
         self.signs.note(self.node, |book, now| {
             book.answered(self.node, boot, sent, reply.ailment(), now);
         });
+        self.signs.answered.notify_one();
     }
 }

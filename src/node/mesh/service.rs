@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use flotilla_model::id::{BootId, NodeId};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, mpsc};
+use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
@@ -30,8 +31,6 @@ const ACKNOWLEDGE_EVERY: u64 = 64;
 const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(1);
 /// Time after which one goes out at the latest.
 const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(50);
-/// Answers to pings that wait for the stream. A caller that reads nothing gets no more.
-const PULSES_MAX: usize = 4;
 /// Longest that a caller may have its question wait for clarity.
 const INQUIRY_MAX: Duration = Duration::from_secs(5);
 /// Connections of other nodes that are carried at a time: three for each pair that is cut.
@@ -315,32 +314,23 @@ impl Mesh for MeshService {
         &self,
         request: Request<Streaming<PulseRequest>>,
     ) -> Result<Response<Self::PulseStream>, Status> {
-        let mut requests = request.into_inner();
-        let (replies, outgoing) = mpsc::channel(PULSES_MAX);
         let shared = self.shared.clone();
-        tokio::spawn(async move {
-            // An error ends the stream; the caller opens it again.
-            while let Ok(Some(ping)) = requests.message().await {
-                let config = &shared.config;
-                if ping.cluster_id != config.own.cluster_id {
-                    return;
-                }
-                config
-                    .mesh
-                    .signs()
-                    .heard(NodeId(ping.node), BootId(ping.boot));
-                let reply = PulseReply {
-                    token: ping.token,
-                    node: config.own.node.0,
-                    boot: config.own.boot.0,
-                    ailment: config.ailing.get().into(),
-                };
-                if replies.send(Ok(reply)).await.is_err() {
-                    return;
-                }
+        // An error ends the stream; the caller opens it again.
+        let replies = request.into_inner().map_while(move |ping| {
+            let (ping, config) = (ping.ok()?, &shared.config);
+            if ping.cluster_id != config.own.cluster_id {
+                return None;
             }
+            let signs = config.mesh.signs();
+            signs.heard(NodeId(ping.node), BootId(ping.boot));
+            Some(Ok(PulseReply {
+                token: ping.token,
+                node: config.own.node.0,
+                boot: config.own.boot.0,
+                ailment: config.ailing.get().into(),
+            }))
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
+        Ok(Response::new(Box::pin(replies)))
     }
 
     async fn inquire(

@@ -146,6 +146,15 @@ impl SignBook {
         self.delays.allowance(now)
     }
 
+    /// Whether every node has answered a ping that is younger than `within`, on a stream that is
+    /// still open, and this process has run in time lately.
+    #[must_use]
+    pub fn is_calm(&self, now: Instant, within: Duration) -> bool {
+        let is_recent = |sent| now.saturating_duration_since(sent) < within;
+        let answers = |sign: &Sign| sign.broke.is_none() && sign.contact.is_some_and(is_recent);
+        self.signs.values().all(answers) && self.delays.recent(now).next().is_none()
+    }
+
     /// Something of a node arrived: its own ping.
     pub fn heard(&mut self, node: NodeId, boot: BootId, now: Instant) {
         if let Some(sign) = self.signs.get_mut(&node)
@@ -253,6 +262,31 @@ mod tests {
         assert!(!sign.is_gone(now + REFUSAL_AGE), "that was long ago");
         sign.refusals = 1;
         assert!(!sign.is_gone(now), "once may be chance");
+    }
+
+    #[test]
+    fn a_missing_answer_a_broken_stream_or_a_delay_ends_the_calm() {
+        let (start, ms, node) = (Instant::now(), Duration::from_millis, NodeId(2));
+        let is_calm = |book: &SignBook, at| book.is_calm(start + ms(at), ms(150));
+        let answer = |book: &mut SignBook, at| {
+            let at = start + ms(at);
+            book.answered(node, BootId(7), at, Ailment::None, at);
+        };
+        let mut book = SignBook::default();
+        book.insert(node, start);
+        assert!(!is_calm(&book, 0), "it has never answered");
+        answer(&mut book, 0);
+        assert!(is_calm(&book, 100));
+        book.heard(node, BootId(7), start + ms(190));
+        assert!(!is_calm(&book, 200), "its own pings are no answers");
+        answer(&mut book, 200);
+        book.broke(node, start + ms(210));
+        assert!(!is_calm(&book, 210));
+        book.look(start + ms(300), ms(100));
+        book.look(start + ms(430), ms(100));
+        answer(&mut book, 3_400);
+        assert!(!is_calm(&book, 3_400), "this process was late");
+        assert!(is_calm(&book, 3_500));
     }
 
     #[test]
