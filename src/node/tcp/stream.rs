@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -279,7 +278,8 @@ impl AsyncRead for Stream {
                 let bytes = buffer.filled().len() - before;
                 if bytes > 0 && self.patience.acknowledge {
                     // Without it the connection goes on as well, with delays.
-                    let _ = SockRef::from(&self.socket).set_tcp_quickack(true);
+                    #[cfg(target_os = "linux")]
+                    let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
                 }
                 Poll::Ready(self.count_headers(bytes))
             }

@@ -29,9 +29,9 @@ fn farewell() -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// A listener whose sockets come out of the receiver.
-async fn sockets() -> (std::net::SocketAddr, mpsc::Receiver<WebSocket>) {
-    let (taken, sockets) = mpsc::channel(1);
+/// The client's and the server's end of a new WebSocket.
+async fn connect() -> (tokio_tungstenite::WebSocketStream<TcpStream>, WebSocket) {
+    let (taken, mut sockets) = mpsc::channel(1);
     let accept = |State(taken): State<mpsc::Sender<WebSocket>>, upgrade: WebSocketUpgrade| async move {
         upgrade.on_upgrade(async move |socket| taken.send(socket).await.expect("the test waits"))
     };
@@ -39,7 +39,11 @@ async fn sockets() -> (std::net::SocketAddr, mpsc::Receiver<WebSocket>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
     tokio::spawn(async move { axum::serve(listener, router).await });
-    (address, sockets)
+    let stream = TcpStream::connect(address).await.expect("connects");
+    let (client, _) = tokio_tungstenite::client_async(format!("ws://{address}/"), stream)
+        .await
+        .expect("upgrades");
+    (client, sockets.recv().await.expect("accepted"))
 }
 
 fn config(unread_bytes_max: usize, unread_memory: Budget) -> SocketConfig {
@@ -67,13 +71,8 @@ fn large(bytes: usize) -> Box<SignalResponse> {
 #[tokio::test]
 async fn a_client_that_reads_nothing_is_cut_off_before_much_waits_for_it() {
     const MOST: usize = 1 << 20;
-    let (address, mut sockets) = sockets().await;
     let memory = Budget::new(0);
-    let stream = TcpStream::connect(address).await.expect("connects");
-    let (_client, _) = tokio_tungstenite::client_async(format!("ws://{address}/"), stream)
-        .await
-        .expect("upgrades");
-    let socket = sockets.recv().await.expect("accepted");
+    let (_client, socket) = connect().await;
     let (inbox, mut outlet) = Inbox::new();
     let connection = ConnectionIds::default().open(socket, inbox, config(MOST, memory.clone()));
     // The kernel takes some megabytes on both sides; what it does not take waits here.
@@ -97,12 +96,7 @@ async fn a_client_that_reads_nothing_is_cut_off_before_much_waits_for_it() {
 
 #[tokio::test]
 async fn one_large_response_is_no_reason_to_cut_a_client_off() {
-    let (address, mut sockets) = sockets().await;
-    let stream = TcpStream::connect(address).await.expect("connects");
-    let (mut client, _) = tokio_tungstenite::client_async(format!("ws://{address}/"), stream)
-        .await
-        .expect("upgrades");
-    let socket = sockets.recv().await.expect("accepted");
+    let (mut client, socket) = connect().await;
     let (inbox, _outlet) = Inbox::new();
     let ids = ConnectionIds::default();
     let connection = ids.open(socket, inbox, config(1000, Budget::new(1000)));
@@ -114,16 +108,11 @@ async fn one_large_response_is_no_reason_to_cut_a_client_off() {
 
 #[tokio::test]
 async fn a_farewell_is_heard_from_a_client_that_has_stopped_reading() {
-    let (address, mut sockets) = sockets().await;
     let ids = ConnectionIds::default();
     let config = config(1 << 20, Budget::new(0));
     // Which of a failing write and a waiting farewell comes first is chance: both must do, every time.
     for round in 0..24 {
-        let stream = TcpStream::connect(address).await.expect("connects");
-        let (mut client, _) = tokio_tungstenite::client_async(format!("ws://{address}/"), stream)
-            .await
-            .expect("upgrades");
-        let mut socket = sockets.recv().await.expect("accepted");
+        let (mut client, mut socket) = connect().await;
         let unread = encode(&Codec::new(1 << 20), &response());
         socket.send(unread).await.expect("sent");
         let mut byte = [0];
@@ -158,12 +147,7 @@ async fn a_farewell_is_heard_from_a_client_that_has_stopped_reading() {
 
 #[tokio::test]
 async fn a_farewell_is_heard_while_the_session_closes_the_connection() {
-    let (address, mut sockets) = sockets().await;
-    let stream = TcpStream::connect(address).await.expect("connects");
-    let (mut client, _) = tokio_tungstenite::client_async(format!("ws://{address}/"), stream)
-        .await
-        .expect("upgrades");
-    let socket = sockets.recv().await.expect("accepted");
+    let (mut client, socket) = connect().await;
     let (inbox, mut outlet) = Inbox::new();
     let connection = ConnectionIds::default().open(socket, inbox, config(1 << 20, Budget::new(0)));
     connection.close();
