@@ -6,6 +6,7 @@
 //! connections through one that does not answer are reset. Reads the first line of each connection, to tell a resume from a join.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ use crate::clock::{Ms, now_ms};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_MAX: Duration = Duration::from_millis(300);
+/// The same while no node is meant to fall silent: see [`Fronts::expect_silence`].
+const CHECK_MAX_PATIENT: Duration = Duration::from_secs(2);
 const CONNECT_MAX: Duration = Duration::from_millis(300);
 /// How long a connection waits while no node lives; Python's and Node's SDKs wait five seconds.
 const QUEUE_MAX: Duration = Duration::from_secs(4);
@@ -73,6 +76,7 @@ struct Shared {
     lives: watch::Sender<Vec<bool>>,
     /// Without power nothing is carried and nobody is answered.
     power: watch::Sender<bool>,
+    expects_silence: AtomicBool,
     wanted: Mutex<Vec<u64>>,
     knocks: Mutex<Vec<Knock>>,
     marks: Mutex<Vec<Mark>>,
@@ -93,6 +97,7 @@ impl Fronts {
             lives,
             up,
             power: watch::Sender::new(true),
+            expects_silence: AtomicBool::new(true),
             wanted: Mutex::new(wanted),
             knocks: Mutex::default(),
             marks: Mutex::default(),
@@ -129,6 +134,14 @@ impl Fronts {
         self.shared.power.send_replace(on);
     }
 
+    /// Says whether a node is meant to fall silent. If none is, a late answer comes from a busy
+    /// machine. Resetting connections for it would add a second fault to the one that is measured.
+    pub(crate) fn expect_silence(&self, expected: bool) {
+        self.shared
+            .expects_silence
+            .store(expected, Ordering::Relaxed);
+    }
+
     /// Whether a node passes its health check.
     pub(crate) fn is_up(&self, node: u64) -> bool {
         self.shared.up.borrow()[index_of(node)]
@@ -163,7 +176,12 @@ async fn check(shared: Arc<Shared>, index: usize) {
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let answer = tokio::time::timeout(CHECK_MAX, is_healthy(shared.nodes[index])).await;
+        let limit = if shared.expects_silence.load(Ordering::Relaxed) {
+            CHECK_MAX
+        } else {
+            CHECK_MAX_PATIENT
+        };
+        let answer = tokio::time::timeout(limit, is_healthy(shared.nodes[index])).await;
         let (lives, healthy) = match answer {
             Ok(Ok(healthy)) => (true, healthy),
             Ok(Err(_)) | Err(_) => (false, false),

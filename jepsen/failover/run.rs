@@ -88,6 +88,8 @@ impl Stage {
     async fn round(&mut self, fault: Fault, number: u32) -> Result<Round> {
         let leader = self.leader()?;
         let touched = fault.target(number, leader);
+        self.fronts
+            .expect_silence(matches!(fault, Fault::Freeze | Fault::CutNode));
         self.place_browsers(touched, number);
         self.gather().await?;
         self.wait_until_live(LIVE_MAX).await?;
