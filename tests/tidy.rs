@@ -50,6 +50,12 @@ const LAYERS: &[Layer] = &[
         pure: true,
     },
     Layer {
+        folder: "src/control",
+        ours: &["flotilla-model", "flotilla-media"],
+        outside: Outside::Only(&["tracing"]),
+        pure: true,
+    },
+    Layer {
         folder: "storage",
         ours: &[],
         outside: Outside::Not(&["tonic", "axum", "webrtc", "prost"]),
@@ -65,6 +71,7 @@ const LAYERS: &[Layer] = &[
         folder: "src/node",
         ours: &[
             "flotilla-model",
+            "flotilla-control",
             "flotilla-signal",
             "flotilla-media",
             "flotilla-raft",
@@ -77,6 +84,7 @@ const LAYERS: &[Layer] = &[
         folder: "tests/sim",
         ours: &[
             "flotilla-model",
+            "flotilla-control",
             "flotilla-signal",
             "flotilla-media",
             "flotilla-raft",
@@ -212,6 +220,7 @@ fn every_file_says_what_it_is() {
     let mut breaches = Vec::new();
     for folder in [
         "src/model",
+        "src/control",
         "src/signal",
         "src/media",
         "src/node",

@@ -26,22 +26,16 @@ use crate::shard::{ShardEvent, Shards};
 use crate::telemetry::Metrics;
 
 pub mod addresses;
-pub mod detector;
 pub mod detours;
 pub mod drain;
 pub mod failure;
 pub mod fence;
-pub mod guard;
 pub mod health;
-pub mod judge;
-pub mod lease;
 pub mod orphans;
 pub mod rebalance;
 pub mod reconcile;
 pub mod register;
 pub mod takeovers;
-#[cfg(test)]
-mod testing;
 
 use health::Outcomes;
 use reconcile::{Reconciler, ShardOrder};

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use flotilla_control::sign::Finding;
 use flotilla_media::backlog::Share;
 use flotilla_model::cluster::Formats;
 use flotilla_model::id::{BootId, NodeId};
@@ -24,20 +25,18 @@ use queue::{Posted, Queue};
 use crate::receipt::Receipt;
 use crate::telemetry::Metrics;
 
-mod delay;
+mod convert;
 pub mod enroll;
 mod link;
 mod looks;
 mod pulse;
 mod queue;
 mod service;
-mod sign;
 mod tunnel;
 
 pub use looks::Looks;
 pub use pulse::{Ailing, Signs};
 pub use service::{Claims, MeshService, ServiceConfig, crash};
-pub use sign::{Question, Sign, SignBook};
 
 /// Generated from `proto/mesh.proto`.
 #[expect(missing_docs, reason = "generated code")]
@@ -49,9 +48,7 @@ pub mod proto {
     tonic::include_proto!("flotilla.mesh.v1");
 }
 
-pub use proto::Ailment;
 pub use proto::frame::Body;
-pub use proto::inquire_reply::Finding;
 
 /// Version of what nodes tell each other beside the log: the mesh's messages, what they seal for each
 /// other, relay packets. Rises with what a node of the version before could not pass over; that is then

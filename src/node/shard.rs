@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use flotilla_control::lease::Lease;
 use flotilla_media::command::{Channel, Command, Continuation};
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats};
 use flotilla_media::event::Event;
@@ -24,7 +25,6 @@ use rand::RngCore as _;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
-use crate::control::lease::Lease;
 use crate::peers::{self, SessionKey};
 use crate::session::inbox::{Inbox, Message, Standing};
 use crate::telemetry::Metrics;

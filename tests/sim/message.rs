@@ -61,7 +61,7 @@ pub enum Message {
         /// Number.
         id: u64,
         /// Finding.
-        finding: proto::inquire_reply::Finding,
+        finding: flotilla_control::sign::Finding,
     },
     /// A mesh link is to be opened.
     Hello {

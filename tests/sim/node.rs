@@ -4,21 +4,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flotilla_control::detours::Detours;
+use flotilla_control::drain;
+use flotilla_control::guard::{Guard, GuardConfig};
+use flotilla_control::judge::{FailureConfig, Judge};
+use flotilla_control::lease::Lease;
+use flotilla_control::orphans::Orphans;
+use flotilla_control::rebalance;
+use flotilla_control::sign::{Question, SignBook};
+use flotilla_control::verdict::Case;
 use flotilla_model::State;
 use flotilla_model::cluster::{Node as Record, NodeState};
 use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::id::{BootId, NodeId, ParticipantSid, RequestId, RoomName};
-use flotilla_node::control::detector::Case;
-use flotilla_node::control::detours::Detours;
-use flotilla_node::control::drain;
-use flotilla_node::control::guard::{Guard, GuardConfig};
-use flotilla_node::control::judge::{FailureConfig, Judge};
-use flotilla_node::control::lease::Lease;
-use flotilla_node::control::orphans::Orphans;
-use flotilla_node::control::rebalance;
 use flotilla_node::control::reconcile::Reconciler;
 use flotilla_node::hub::rooms::Rooms;
-use flotilla_node::mesh::{Body, Question, SignBook, proto, software_version};
+use flotilla_node::mesh::{Body, proto, software_version};
 use flotilla_node::session::handover::Checkpoints;
 use flotilla_raft::Change;
 use flotilla_signal::config::SessionConfig;
@@ -115,7 +116,7 @@ pub enum Reader {
     /// The way back to a lease.
     Return,
     /// Orphans whose time is over.
-    Orphans(Vec<flotilla_node::control::orphans::Orphan>),
+    Orphans(Vec<flotilla_control::orphans::Orphan>),
     /// A client that wants a session back.
     Resume {
         /// Which client.

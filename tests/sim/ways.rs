@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotilla_control::detours::{Peer, Step};
+use flotilla_control::sign::Finding;
 use flotilla_model::id::NodeId;
-use flotilla_node::control::detours::{Peer, Step};
-use flotilla_node::mesh::Finding;
 
 use crate::message::Message;
 use crate::net::End;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_control::drain;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::id::{Identity, NodeId, RequestId, RoomName, UnixMillis};
@@ -13,7 +14,6 @@ use tracing::info;
 use super::read::log_id;
 use super::service::{AdminService, needed};
 use super::{error, proto};
-use crate::control::drain;
 
 /// Longest wait for a snapshot.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(60);

@@ -4,19 +4,19 @@
 //! mesh signs ─ Judge::look ─ suspect? ─ other voters asked ─ Judge::judge ─┬─ leader: NodeLost in the log
 //!                                                                          └─ leader gone: campaign
 //! ```
-//! Runs everywhere and carries out what [`super::judge`] decides.
+//! Runs everywhere and carries out what [`flotilla_control::judge`] decides.
 
 use std::time::{Duration, Instant};
 
+use flotilla_control::judge::FailureConfig;
+use flotilla_control::judge::{ASK_AGAIN, Judge, Step, View};
+use flotilla_control::verdict::Case;
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::id::NodeId;
 use flotilla_raft::{Group, ProposeError};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use super::detector::Case;
-pub use super::judge::FailureConfig;
-use super::judge::{ASK_AGAIN, Judge, Step, View};
 use super::takeovers::Takeovers;
 use crate::mesh::{Looks, Mesh};
 use crate::session::new_request;

@@ -1,6 +1,6 @@
 //! Keeps this node's lease, and brings it back into service after it has lapsed.
 //!
-//! Drives [`super::guard::Guard`]: looks at the signs at each answer and by a timer, and once a
+//! Drives [`flotilla_control::guard::Guard`]: looks at the signs at each answer and by a timer, and once a
 //! lapsed lease has contact again, reads the log, writes this node's record anew if others took it
 //! for lost, waits until sessions that belong elsewhere by now have ended, and only then serves again.
 
@@ -8,6 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use flotilla_control::guard::{self, Deed, Guard, GuardConfig};
+use flotilla_control::judge::View;
+use flotilla_control::lease::Lease;
 use flotilla_model::cluster::Node;
 use flotilla_model::command::Command;
 use flotilla_raft::Group;
@@ -16,9 +19,6 @@ use tokio::task::JoinHandle;
 use tracing::{debug, error, info, warn};
 
 use super::failure::with_view;
-use super::guard::{self, Deed, Guard, GuardConfig};
-use super::judge::View;
-use super::lease::Lease;
 use super::register;
 use crate::hub::Hub;
 use crate::mesh::{Ailing, Looks, Mesh};

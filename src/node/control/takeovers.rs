@@ -339,8 +339,8 @@ fn observe(histogram: &Histograms, label: &'static str, took: Duration) {
 mod tests {
     use flotilla_model::command::Command;
 
-    use super::super::testing::World;
     use super::*;
+    use flotilla_control::fixture::World;
 
     fn takeovers() -> Takeovers {
         Takeovers::new(NodeId(1), Metrics::new(NodeId(1)).expect("no clash"))

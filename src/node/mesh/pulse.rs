@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use flotilla_control::sign::{Ailment, Finding, Question, Sign, SignBook};
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::beat::beat;
 use flotilla_raft::{Channels, Lane};
@@ -24,8 +25,7 @@ use tonic::Streaming;
 use tracing::debug;
 
 use super::proto::mesh_client::MeshClient;
-use super::proto::{Ailment, InquireRequest, PulseReply, PulseRequest, inquire_reply::Finding};
-use super::sign::{Question, Sign, SignBook};
+use super::proto::{self, InquireRequest, PulseReply, PulseRequest};
 use super::{Own, lock};
 
 /// Pings per bound of silence: one or two may be lost or late before a node is suspected.
@@ -154,12 +154,14 @@ impl Ailing {
     /// What is wrong now.
     #[must_use]
     pub fn get(&self) -> Ailment {
-        Ailment::try_from(self.ailment.load(Ordering::Relaxed)).unwrap_or(Ailment::None)
+        proto::Ailment::try_from(self.ailment.load(Ordering::Relaxed))
+            .map_or(Ailment::None, Ailment::from)
     }
 
     /// Says what is wrong from now on.
     pub fn set(&self, ailment: Ailment) {
-        self.ailment.store(ailment as i32, Ordering::Relaxed);
+        self.ailment
+            .store(proto::Ailment::from(ailment).into(), Ordering::Relaxed);
     }
 }
 
@@ -175,7 +177,7 @@ pub(super) async fn inquire(
     let mut client = MeshClient::new(channel);
     let call = client.inquire(request);
     let reply = tokio::time::timeout(patience, call).await.ok()?.ok()?;
-    Some(reply.into_inner().finding())
+    Some(reply.into_inner().finding().into())
 }
 
 /// The task that pings one node.
@@ -277,7 +279,7 @@ impl PulseTask {
         let sent = started + Duration::from_micros(reply.token);
         let boot = BootId(reply.boot);
         self.signs.note(self.node, |book, now| {
-            book.answered(self.node, boot, sent, reply.ailment(), now);
+            book.answered(self.node, boot, sent, reply.ailment().into(), now);
         });
         self.signs.answered.notify_one();
     }

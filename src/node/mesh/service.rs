@@ -16,9 +16,10 @@ use tracing::{info, warn};
 use super::enroll::Doorkeeper;
 use super::proto::mesh_server::Mesh;
 use super::proto::{
-    Acknowledgement, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
+    Acknowledgement, Ailment, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
     EnrollRequest, Frame, HeartbeatReply, Hello, InquireReply, InquireRequest, LinkReply,
-    LinkRequest, PulseReply, PulseRequest, TunnelPart, Welcome, link_reply, link_request,
+    LinkRequest, PulseReply, PulseRequest, TunnelPart, Welcome, inquire_reply::Finding, link_reply,
+    link_request,
 };
 use super::{Ailing, Body, Inbound, Own, lock, tunnel};
 use crate::telemetry::Metrics;
@@ -327,7 +328,7 @@ impl Mesh for MeshService {
                 token: ping.token,
                 node: config.own.node.0,
                 boot: config.own.boot.0,
-                ailment: config.ailing.get().into(),
+                ailment: Ailment::from(config.ailing.get()).into(),
             }))
         });
         Ok(Response::new(Box::pin(replies)))
@@ -346,7 +347,7 @@ impl Mesh for MeshService {
             millis(request.within_ms).min(INQUIRY_MAX),
         );
         Ok(Response::new(InquireReply {
-            finding: finding.await.into(),
+            finding: Finding::from(finding.await).into(),
         }))
     }
 

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use flotilla_control::drain;
 use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::command::Command;
 use flotilla_signal::session::RESUME_SETTLE;
 use tracing::{debug, info, warn};
 
 use super::Node;
-use crate::control::drain;
 use crate::http;
 use crate::session::inbox::Message;
 use crate::session::new_request;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flotilla_control::sign::{Ailment, Question, SignBook};
 use flotilla_model::State;
 use flotilla_model::cluster::Node;
 use flotilla_model::command::{Command, Entry, Join};
@@ -17,7 +18,7 @@ use flotilla_node::mesh::proto::{
     Data, EnrollRequest, Frame, InquireRequest, LinkReply, LinkRequest, PulseReply, PulseRequest,
     Run, Wanted, link_request,
 };
-use flotilla_node::mesh::{Ailment, Body, Inbound, Question, SignBook};
+use flotilla_node::mesh::{Body, Inbound};
 use flotilla_node::session::handover::Checkpoints;
 use flotilla_node::session::inbox::{Inbox, Outlet};
 use flotilla_raft::Change;
@@ -254,7 +255,7 @@ impl Here {
         match draw.byte() % 6 {
             0 => {
                 if let Ok(reply) = PulseReply::decode(draw.bytes()) {
-                    let ailment = reply.ailment();
+                    let ailment = reply.ailment().into();
                     let sent = start + Duration::from_micros(reply.token);
                     self.signs
                         .answered(from, BootId(reply.boot), sent, ailment, now);

@@ -1,14 +1,39 @@
 //! Signs of life as values: what was heard of other nodes, when, and what that makes of them.
 //!
-//! [`super::pulse`] feeds a [`SignBook`] from its streams; [`crate::control`] decides by it.
+//! `node/mesh/pulse.rs` feeds a [`SignBook`] from its streams; [`crate::judge`] decides by it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, NodeId};
 
-use super::delay::Delays;
-use super::proto::{Ailment, inquire_reply::Finding};
+use crate::delay::Delays;
+
+/// What keeps a node from working although it answers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Ailment {
+    /// Nothing.
+    None,
+    /// A write to its disk does not end.
+    Disk,
+    /// It is behind what the group has committed.
+    Log,
+    /// Sessions that begin there do not connect.
+    Sessions,
+}
+
+/// What one node knows of another node's life.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Finding {
+    /// Nothing.
+    Unknown,
+    /// The node answers.
+    Heard,
+    /// The node has been silent for longer than the bound.
+    Silent,
+    /// Its connections were reset and new ones are refused, or another start answers.
+    Gone,
+}
 
 /// Refusals in a row that make a process gone. The first may fall into the moment in which a dying
 /// process has lost one socket but not yet the other.

@@ -10,11 +10,11 @@ use flotilla_model::event::Event;
 use flotilla_model::fixture;
 use flotilla_model::id::{BootId, Epoch, NodeId, RequestId, UnixMillis};
 
-use super::judge::View;
-use crate::mesh::{Ailment, SignBook};
+use crate::judge::View;
+use crate::sign::{Ailment, SignBook};
 
 /// What a node knows of a cluster that node 1 leads.
-pub(super) fn view<'a>(
+pub fn view<'a>(
     now: Instant,
     signs: &'a SignBook,
     voters: &'a BTreeSet<NodeId>,
@@ -30,7 +30,7 @@ pub(super) fn view<'a>(
 }
 
 /// These nodes answered last at this time.
-pub(super) fn heard_at(start: Instant, nodes: [NodeId; 2]) -> SignBook {
+pub fn heard_at(start: Instant, nodes: [NodeId; 2]) -> SignBook {
     let mut signs = SignBook::default();
     for node in nodes {
         signs.insert(node, start);
@@ -40,14 +40,15 @@ pub(super) fn heard_at(start: Instant, nodes: [NodeId; 2]) -> SignBook {
 }
 
 /// A state, and request ids for the commands given to it.
-pub(super) struct World {
-    pub(super) state: State,
+pub struct World {
+    /// The state.
+    pub state: State,
     requests: u128,
 }
 
 impl World {
     /// Participant `a` in room `r` at node 1; node 2 exists.
-    pub(super) fn new() -> Self {
+    pub fn new() -> Self {
         let mut world = Self {
             state: State::default(),
             requests: 0,
@@ -60,19 +61,19 @@ impl World {
     }
 
     /// A participant joins room `r` at node 1.
-    pub(super) fn join(&mut self, identity: &str) {
+    pub fn join(&mut self, identity: &str) {
         self.apply(fixture::join("r", identity, 1));
     }
 
     /// Applies a command, which must not be refused; what happened.
-    pub(super) fn apply(&mut self, command: Command) -> Vec<Event> {
+    pub fn apply(&mut self, command: Command) -> Vec<Event> {
         let applied = self.run(command);
         applied.result.expect("is carried out");
         applied.events
     }
 
     /// Applies a command, which must be refused; why it was.
-    pub(super) fn refuse(&mut self, command: Command) -> Rejection {
+    pub fn refuse(&mut self, command: Command) -> Rejection {
         self.run(command).result.expect_err("is refused")
     }
 
@@ -91,7 +92,7 @@ impl World {
     }
 
     /// Moves `a`.
-    pub(super) fn rehome(&mut self, home: u64) -> Vec<Event> {
+    pub fn rehome(&mut self, home: u64) -> Vec<Event> {
         let epoch = self.epoch();
         self.apply(Command::Rehome {
             moves: vec![Rehome {
@@ -102,5 +103,11 @@ impl World {
                 home: NodeId(home),
             }],
         })
+    }
+}
+
+impl Default for World {
+    fn default() -> Self {
+        Self::new()
     }
 }

@@ -1,8 +1,8 @@
 //! Verdicts on a node that the leader does not hear itself.
 
-use super::super::testing::{World, heard_at, view};
 use super::*;
-use crate::mesh::Finding;
+use crate::fixture::{World, heard_at, view};
+use crate::sign::Finding;
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::id::BootId;
 

@@ -1,7 +1,7 @@
 //! How late this process itself is run: time in which others seemed silent because nobody listened.
 //!
 //! A machine that is short of processors, or stopped altogether, runs a watcher late; what arrived
-//! meanwhile is read late, too. [`super::Signs`] keeps the record, failure detection feeds it, and
+//! meanwhile is read late, too. [`crate::sign::SignBook`] keeps the record, failure detection feeds it, and
 //! silence is counted without it.
 
 use std::collections::VecDeque;

@@ -2,9 +2,9 @@
 
 use flotilla_model::command::Command;
 
-use super::super::testing::{World, heard_at, view};
 use super::*;
-use crate::mesh::SignBook;
+use crate::fixture::{World, heard_at, view};
+use crate::sign::SignBook;
 
 const BOUND: Duration = Duration::from_millis(500);
 const LOST_AFTER: Duration = Duration::from_secs(10);

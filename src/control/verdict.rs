@@ -1,6 +1,6 @@
 //! What follows from signs of life and from what other nodes find: pure decisions.
 //!
-//! [`super::failure`] collects the facts and carries out what is decided here.
+//! `node/control/failure.rs` collects the facts and carries out what is decided here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_model::cluster::{LossCause, Stint};
 use flotilla_model::id::NodeId;
 
-use crate::mesh::Finding;
+use crate::sign::Finding;
 
 /// What one node thinks of another one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

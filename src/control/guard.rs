@@ -1,6 +1,6 @@
 //! What becomes of this node's lease at each look: pure decisions over signs of life and the log.
 //!
-//! [`super::fence`] calls [`Guard::look`] every few tens of milliseconds and carries out what it says.
+//! `node/control/fence.rs` calls [`Guard::look`] every few tens of milliseconds and carries out what it says.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,9 +9,9 @@ use flotilla_model::State;
 use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::id::{BootId, NodeId};
 
-use super::judge::View;
-use super::lease::{Contact, Keeper, Lease, Step, contact};
-use crate::mesh::Ailment;
+use crate::judge::View;
+use crate::lease::{Contact, Keeper, Lease, Step, contact};
+use crate::sign::Ailment;
 
 /// How long a node that was handed over because it was unwell must have been well before it serves
 /// again.

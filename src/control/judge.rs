@@ -6,7 +6,7 @@
 //!                                                        ├─ Campaign  (the leader is gone)
 //!                                                        └─ Pause
 //! ```
-//! [`super::failure`] carries the steps out. The leader judges every node, the others only the leader, and
+//! `node/control/failure.rs` carries the steps out. The leader judges every node, the others only the leader, and
 //! only whether its process is gone: silence of a leader is what elections by timeout are for.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +16,9 @@ use flotilla_model::State;
 use flotilla_model::cluster::{LossCause, Stint};
 use flotilla_model::id::NodeId;
 
-use super::detector::{Case, Impression, place_in_line};
-use super::drain::has_successor;
-use crate::mesh::{Sign, SignBook};
+use crate::drain::has_successor;
+use crate::sign::{Sign, SignBook};
+use crate::verdict::{Case, Impression, place_in_line};
 
 /// Pause before a node is asked about again.
 pub const ASK_AGAIN: Duration = Duration::from_millis(50);

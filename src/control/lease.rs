@@ -14,7 +14,7 @@
 //!
 //! Voters whose processes have ended decide nothing and are not counted: a majority lost by crash
 //! leaves media running. Voters that are merely silent are counted: they may be deciding.
-//! [`Keeper`] is pure; [`super::fence`] drives it.
+//! [`Keeper`] is pure; `node/control/fence.rs` drives it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,6 +35,9 @@ pub struct Lease {
     until: Arc<AtomicU64>,
     /// When a majority last heard this node. Written by the same.
     reach: Reach,
+    /// A planted defect: the lease holds after it has ended.
+    #[cfg(feature = "planted-bugs")]
+    pub is_unfenced: bool,
 }
 
 impl Lease {
@@ -45,6 +48,8 @@ impl Lease {
             base: now,
             until: Arc::new(AtomicU64::new(0)),
             reach: Reach::new(now),
+            #[cfg(feature = "planted-bugs")]
+            is_unfenced: false,
         }
     }
 
@@ -67,7 +72,7 @@ impl Lease {
     #[must_use]
     pub fn holds(&self, now: Instant) -> bool {
         #[cfg(feature = "planted-bugs")]
-        if is_unfenced() {
+        if self.is_unfenced {
             return true;
         }
         self.nanos(now) < self.until.load(Ordering::Acquire)
@@ -86,13 +91,6 @@ impl Lease {
         };
         self.until.store(until, Ordering::Release);
     }
-}
-
-/// Whether a test's environment asks for the defect that a lapsed lease is not heeded.
-#[cfg(feature = "planted-bugs")]
-fn is_unfenced() -> bool {
-    static UNFENCED: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-    *UNFENCED.get_or_init(|| std::env::var("FLOTILLA_PLANTED").as_deref() == Ok("no-fence"))
 }
 
 #[derive(Clone, Copy)]

@@ -1,0 +1,19 @@
+//! What a node decides about the cluster: liveness, leases, verdicts, drains and detours.
+//!
+//! Each decider takes the time and the facts as arguments, and returns actions. `flotilla-node` runs
+//! them with real clocks and sockets, the simulator with virtual ones.
+
+pub mod addresses;
+mod delay;
+pub mod detours;
+pub mod drain;
+#[cfg(any(test, feature = "fixture"))]
+pub mod fixture;
+pub mod guard;
+pub mod health;
+pub mod judge;
+pub mod lease;
+pub mod orphans;
+pub mod rebalance;
+pub mod sign;
+pub mod verdict;

@@ -1,0 +1,124 @@
+//! Last step of a start: the ports for clients, metrics and operators.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+
+use super::{Admission, ClientRuntime, Region, Start, Tasks};
+use crate::admin::{self, AdminAccess, AdminContext, AdminTls};
+use crate::config::Config;
+use crate::http;
+use crate::memory::Budget;
+use crate::session::connection::ConnectionIds;
+use crate::shard::Shards;
+
+/// What the ports serve.
+pub(super) struct Api<'a> {
+    pub(super) start: &'a Start,
+    pub(super) region: &'a Region,
+    pub(super) admission: &'a Admission,
+}
+
+impl Api<'_> {
+    /// Serves clients and metrics. Returns the addresses for clients.
+    pub(super) fn serve_http(
+        &self,
+        (listeners, for_metrics): (Vec<TcpListener>, Option<TcpListener>),
+        clients: &ClientRuntime,
+        tasks: &mut Tasks,
+    ) -> anyhow::Result<Vec<SocketAddr>> {
+        let Start {
+            config, metrics, ..
+        } = self.start;
+        let (sessions, admission) = (&self.region.sessions, self.admission);
+        let shared = Arc::new(http::Shared {
+            config: config.clone(),
+            node: self.start.id,
+            sessions: sessions.clone(),
+            group: sessions.group.clone(),
+            mesh: sessions.hub.mesh().clone(),
+            takeovers: sessions.takeovers.clone(),
+            connections: ConnectionIds::default(),
+            bodies: http::Bodies::new(config, admission.memory.clone(), metrics.clone()),
+            unread_memory: Budget::new(config.limit.max_unread_memory),
+            metrics: metrics.clone(),
+            open: self.region.open.clone(),
+        });
+        let mut addresses = Vec::new();
+        for listener in listeners {
+            addresses.push(listener.local_addr()?);
+            let router = http::router(shared.clone());
+            clients.spawn(tasks, admission.serve_http(listener, router));
+        }
+        if let Some(listener) = for_metrics {
+            let router = http::metrics_router(metrics.clone(), config.prometheus_auth.as_ref());
+            clients.spawn(tasks, admission.serve_metrics(listener, router));
+        }
+        Ok(addresses)
+    }
+
+    /// Serves operators, until the returned sender is used or dropped.
+    pub(super) fn serve_admin(
+        &self,
+        listener: TcpListener,
+        tasks: &mut Tasks,
+    ) -> anyhow::Result<oneshot::Sender<()>> {
+        let sessions = &self.region.sessions;
+        let context = AdminContext {
+            node: self.start.id,
+            group: sessions.group.clone(),
+            media: media_stats(&sessions.shards),
+            takeovers: sessions.takeovers.clone(),
+        };
+        let access = admin_access(&self.start.config)?;
+        let port = self.admission.grpc("admin", listener);
+        let (stop, stopped) = oneshot::channel::<()>();
+        tasks.spawn(async move {
+            let stopped = async {
+                let _ = stopped.await;
+            };
+            admin::serve(port, context, access, stopped).await?;
+            std::future::pending().await
+        });
+        Ok(stop)
+    }
+}
+
+/// The engines' counters, for the admin service.
+fn media_stats(shards: &Arc<Shards>) -> admin::MediaStats {
+    let shards = shards.clone();
+    Arc::new(move || {
+        let shards = shards.clone();
+        Box::pin(async move {
+            let mut all = Vec::new();
+            for shard in shards.handles() {
+                all.extend(shard.inspect().await.map(|view| view.stats.router));
+            }
+            all
+        })
+    })
+}
+
+fn admin_access(config: &Config) -> anyhow::Result<AdminAccess> {
+    let tls = match &config.admin_tls {
+        None => None,
+        Some(files) => {
+            let read = |path: &std::path::Path| {
+                std::fs::read_to_string(path)
+                    .with_context(|| format!("admin.tls: cannot read {}", path.display()))
+            };
+            Some(AdminTls {
+                certificate: read(&files.cert_file)?,
+                key: read(&files.key_file)?,
+                client_authority: files.ca_file.as_deref().map(read).transpose()?,
+            })
+        }
+    };
+    Ok(AdminAccess {
+        token: config.admin_token.as_ref().map(|token| token.0.clone()),
+        tls,
+    })
+}

@@ -1,0 +1,74 @@
+//! Second step of a start: the lease and the shards.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotilla_control::lease::Lease;
+use flotilla_media::engine::EngineConfig;
+use flotilla_media::peer::dtls::Certificate;
+use tokio::sync::mpsc;
+
+use super::{Member, Start};
+use crate::secret;
+use crate::shard::ShardEvent;
+use crate::shard::Shards;
+use crate::udp::{Socket, Waker};
+
+/// How long a client is not told that a reliable message arrived, at most, while a node that is to have it has not
+/// got it. Well below the 400 ms after which clients send again. Not while nobody may hear this node.
+const SAFE_MAX: Duration = Duration::from_millis(100);
+/// How often a connection says where it stands if its address may move: so much of what it has sent need
+/// not be known to whoever goes on with it.
+const MOVING_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The running shards.
+pub(super) struct Media {
+    pub(super) shards: Arc<Shards>,
+    pub(super) events: mpsc::Receiver<ShardEvent>,
+}
+
+impl Media {
+    pub(super) fn start(
+        start: &Start,
+        member: &Member,
+        sockets: Vec<(Socket, Waker)>,
+    ) -> anyhow::Result<Self> {
+        let Start {
+            config, addresses, ..
+        } = start;
+        // Shards ask it before they send; it begins once the fence has read the log.
+        let lease = Lease::new(Instant::now());
+        #[cfg(feature = "planted-bugs")]
+        let lease = {
+            let mut lease = lease;
+            lease.is_unfenced = std::env::var("FLOTILLA_PLANTED").as_deref() == Ok("no-fence");
+            lease
+        };
+        let mut engine = EngineConfig::new(
+            start.id,
+            start.boot,
+            secret::derive(&member.secret, "media relays"),
+            member.certificate.clone(),
+            addresses
+                .candidates
+                .iter()
+                .map(|ip| SocketAddr::new(*ip, 0))
+                .collect(),
+            [0; 32],
+        );
+        engine.fresh_certificate = Arc::new(Certificate::generate()?);
+        engine.packets_per_second = config.limit.packets_per_second;
+        engine.data.messages_per_second = config.limit.data_messages_per_second;
+        engine.data.slow_below_bps = config.slow_data_bps;
+        engine.data.hold_max = SAFE_MAX;
+        engine.data.reach = Some(lease.reach().clone());
+        if config.floating.is_some() {
+            engine.moves = true;
+            engine.checkpoint_interval = MOVING_CHECKPOINT_INTERVAL;
+        }
+        let (shards, events) = Shards::start(sockets, &engine, &lease, &start.metrics)?;
+        let shards = Arc::new(shards);
+        Ok(Self { shards, events })
+    }
+}

@@ -1,0 +1,153 @@
+//! First step of a start: data folder, Raft group, certificate, mesh and cluster port.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use axum::middleware::from_fn;
+use flotilla_media::peer::dtls::Certificate;
+use flotilla_raft::Channels;
+use flotilla_raft::{Group, Groups};
+use tokio::sync::{mpsc, oneshot};
+
+use super::membership::Membership;
+use super::{Founding, Start, Tasks, channels, halted, start_group};
+use crate::data_dir::DataDir;
+use crate::hub::Hub;
+use crate::mesh::Inbound;
+use crate::mesh::enroll::Doorkeeper;
+use crate::mesh::proto::mesh_server::MeshServer;
+use crate::mesh::{Ailing, INBOUND_MAX, Mesh, MeshService, Own, ServiceConfig};
+use crate::secret;
+use crate::tcp::{Port, admit_callers};
+
+/// Longest frame that other nodes may send on the mesh.
+const MESH_MESSAGE_MAX: usize = 4 * 1024 * 1024;
+
+/// A node that is in its region's group.
+pub(super) struct Member {
+    pub(super) group: Group,
+    pub(super) mesh: Mesh,
+    pub(super) hub: Hub,
+    pub(super) ailing: Ailing,
+    pub(super) secret: String,
+    pub(super) certificate: Arc<Certificate>,
+    pub(super) stop_cluster_port: oneshot::Sender<()>,
+}
+
+impl Member {
+    /// Founds, joins or reopens the group. Also returns the messages from other nodes.
+    pub(super) async fn join(
+        start: &Start,
+        founding: Founding,
+        port: Port,
+        tasks: &mut Tasks,
+    ) -> anyhow::Result<(Self, mpsc::Receiver<Inbound>)> {
+        let Start {
+            config,
+            addresses,
+            metrics,
+            ..
+        } = start;
+        let (id, boot) = (start.id, start.boot);
+        let secret = super::secret(config)?;
+        let channels = channels(config, &secret)?;
+        let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
+        let group = start_group(config, &addresses.cluster, &data, &channels).await?;
+
+        let member = Membership {
+            config,
+            boot,
+            address: &addresses.cluster,
+            secret: &secret,
+            channels: &channels,
+            data: &data,
+            group: &group,
+        };
+        let joined = member.prepare(founding).await?;
+        let certificate = Certificate::from_pem(&joined.certificate)
+            .context("the cluster's DTLS certificate (dtls.pem in the data folder)")?;
+
+        let own = Own {
+            node: id,
+            boot,
+            cluster_id: joined.cluster_id.clone(),
+            config_hash: config.cluster.hash(),
+        };
+        let mesh = Mesh::bounded(
+            own.clone(),
+            channels.clone(),
+            metrics.clone(),
+            config.cluster.failure_detection,
+        );
+        let ailing = Ailing::default();
+        let hub = Hub::new(id, mesh.clone(), metrics.clone());
+        let (inbound, arriving) = mpsc::channel(INBOUND_MAX);
+        let doorkeeper = Doorkeeper {
+            node: id,
+            boot,
+            address: addresses.cluster.clone(),
+            cluster: config.cluster.name.clone(),
+            cluster_id: joined.cluster_id.clone(),
+            config_hash: own.config_hash,
+            clock_skew_max: config.cluster.clock_skew_max,
+            sealed_certificate: secret::seal(&secret, joined.certificate.as_bytes()),
+            state: Box::new({
+                let group = group.clone();
+                move || group.state()
+            }),
+            mesh: mesh.clone(),
+        };
+        let service = MeshService::new(ServiceConfig {
+            own,
+            inbound,
+            doorkeeper,
+            claims: Arc::new(hub.clone()),
+            mesh: mesh.clone(),
+            ailing: ailing.clone(),
+            may_crash: config.demo_kill,
+            metrics: metrics.clone(),
+        });
+        let stop_cluster_port = serve_cluster_port(tasks, port, &channels, &group, service);
+        tokio::select! {
+            joined = member.join(&joined) => joined?,
+            reason = group.stopped() => return Err(halted(&reason)),
+        }
+        let certificate = Arc::new(certificate);
+        let member = Self {
+            group,
+            mesh,
+            hub,
+            ailing,
+            secret,
+            certificate,
+            stop_cluster_port,
+        };
+        Ok((member, arriving))
+    }
+}
+
+fn serve_cluster_port(
+    tasks: &mut Tasks,
+    port: Port,
+    channels: &Channels,
+    group: &Group,
+    service: MeshService,
+) -> oneshot::Sender<()> {
+    let (stop, stopped) = oneshot::channel::<()>();
+    let groups = Groups::from(group.clone());
+    let mesh = MeshServer::new(service).max_decoding_message_size(MESH_MESSAGE_MAX);
+    let routes = groups.routes(channels).add_service(channels.guard(mesh));
+    let routes = routes.into_axum_router().layer(from_fn(admit_callers));
+    let channels = channels.clone();
+    tasks.spawn(async move {
+        let stopped = async {
+            let _ = stopped.await;
+        };
+        let incoming = port.into_incoming();
+        channels
+            .serve_incoming(incoming, routes.into(), stopped)
+            .await?;
+        std::future::pending().await
+    });
+    stop
+}

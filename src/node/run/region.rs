@@ -1,0 +1,275 @@
+//! Third step of a start: sessions, and the tasks that follow the region's log.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use flotilla_model::cluster::{Node as NodeRecord, NodeState};
+use flotilla_model::id::NodeId;
+use flotilla_model::room::RoomOptions;
+use flotilla_raft::Group;
+use flotilla_signal::config::{SessionConfig, SessionLimits};
+use flotilla_signal::token::Keys;
+use tokio::sync::mpsc;
+
+use super::{Media, Member, Start, Tasks, halted};
+use crate::budget::{WriteRate, WriteRates};
+use crate::config::Config;
+use crate::control::addresses as moving_addresses;
+use crate::control::fence::{Fence, FenceConfig};
+use crate::control::health::{self, Outcomes};
+use crate::control::takeovers::Takeovers;
+use crate::control::{Follower, detours, drain, failure, orphans, rebalance, register};
+use crate::mesh::software_version;
+use crate::session::Sessions;
+use crate::session::handover::Vault;
+use crate::shard::Shards;
+use crate::telemetry::Metrics;
+
+/// How often the group's state is copied into the metrics.
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A node that is registered in its region and can take participants.
+pub(super) struct Region {
+    pub(super) sessions: Arc<Sessions>,
+    /// Cleared when the node stops.
+    pub(super) open: Arc<AtomicBool>,
+}
+
+impl Region {
+    pub(super) async fn start(
+        start: &Start,
+        member: &Member,
+        media: Media,
+        tasks: &mut Tasks,
+    ) -> anyhow::Result<Self> {
+        let Start {
+            config, metrics, ..
+        } = start;
+        let (group, shards) = (&member.group, media.shards);
+        let sessions = Sessions::new(
+            (Arc::new(session_config(config)), write_rates(config)),
+            group.clone(),
+            member.hub.clone(),
+            shards.clone(),
+            Vault::new(member.secret.clone()),
+            Takeovers::new(start.id, metrics.clone()),
+            metrics.clone(),
+        );
+        let outcomes = Outcomes::default();
+        let follower = Follower {
+            node: start.id,
+            group: group.clone(),
+            hub: member.hub.clone(),
+            mesh: member.mesh.clone(),
+            shards: shards.clone(),
+            shard_events: media.events,
+            takeovers: sessions.takeovers.clone(),
+            outcomes: outcomes.clone(),
+            metrics: metrics.clone(),
+        };
+        tasks.spawn(follower.run());
+        tasks.spawn(observe(group.clone(), shards.clone(), metrics.clone()));
+
+        let record = record(start, &shards);
+        tokio::select! {
+            registered = register::register(group, record.clone()) => registered?,
+            reason = group.stopped() => return Err(halted(&reason)),
+        }
+        tasks.spawn({
+            let group = group.clone();
+            async move { Err(halted(&group.stopped().await)) }
+        });
+        let checkup = health::watch(group.clone(), outcomes, member.ailing.clone());
+        tasks.spawn(without_end(checkup));
+        let open = Arc::new(AtomicBool::new(true));
+        let region = Self { sessions, open };
+        region.watch_nodes(start, member, record, tasks);
+        region.watch_participants(start, tasks);
+        Ok(region)
+    }
+
+    /// Starts the fence, the detours and the detection of failures.
+    fn watch_nodes(&self, start: &Start, member: &Member, record: NodeRecord, tasks: &mut Tasks) {
+        let Member {
+            group, mesh, hub, ..
+        } = member;
+        let (cluster, shards) = (&start.config.cluster, &self.sessions.shards);
+        let (bound, patience) = (cluster.failure_detection, cluster.node_lost_after);
+        let fence = FenceConfig {
+            record,
+            bound,
+            lost_after: patience,
+            ailing: member.ailing.clone(),
+            open: self.open.clone(),
+            metrics: start.metrics.clone(),
+        };
+        let lease = shards.lease().clone();
+        let fence = Fence::new(fence, group.clone(), mesh.clone(), hub.clone(), lease);
+        let metrics = start.metrics.clone();
+        let detours = detours::watch(group.clone(), mesh.clone(), shards.clone(), metrics, bound);
+        let takeovers = self.sessions.takeovers.clone();
+        let detection = flotilla_control::judge::FailureConfig { bound, patience };
+        let watch =
+            failure::Watch::new(start.id, group.clone(), mesh.clone(), takeovers, detection);
+        // One task, because all three look at the signs at the same moments: an idle node wakes up for them once.
+        tasks.spawn(async {
+            tokio::join!(fence.run(), detours, watch.run());
+            Ok(())
+        });
+    }
+
+    /// Starts the tasks that move participants or remove them.
+    fn watch_participants(&self, start: &Start, tasks: &mut Tasks) {
+        let (id, config, sessions) = (start.id, &start.config, &self.sessions);
+        let (group, hub) = (|| sessions.group.clone(), || sessions.hub.clone());
+        if let Some(floating) = &config.floating {
+            let keeping = moving_addresses::Keeping {
+                plan: flotilla_control::addresses::Plan {
+                    node: id,
+                    boot: start.boot,
+                    own: floating.address,
+                },
+                means: floating.means.clone(),
+                group: group(),
+                sessions: sessions.clone(),
+                lease: sessions.shards.lease().clone(),
+            };
+            tasks.spawn(without_end(moving_addresses::watch(keeping)));
+        }
+        let (moves, moving) = mpsc::channel(drain::MOVES_WAITING_MAX);
+        let plan =
+            flotilla_control::drain::Plan::new(id, config.drain_per_second, config.drain_notice);
+        tasks.spawn(without_end(drain::watch(plan, group(), moves)));
+        tasks.spawn(without_end(drain::carry_out(group(), hub(), moving)));
+        let (per_second, after) = (config.rebalance_per_second, config.rebalance_after);
+        let plan = flotilla_control::rebalance::Plan::new(id, per_second, after);
+        tasks.spawn(without_end(rebalance::watch(plan, group(), hub())));
+        let timeout = sessions.config.resume_timeout;
+        let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
+        tasks.spawn(without_end(orphans));
+    }
+}
+
+/// What this node writes into the log about itself.
+fn record(start: &Start, shards: &Shards) -> NodeRecord {
+    let Start {
+        config, addresses, ..
+    } = start;
+    let ports = shards.handles().iter().map(|shard| shard.address.port());
+    let record = NodeRecord {
+        id: start.id,
+        region: config.region.as_str().into(),
+        boot: start.boot,
+        cluster_address: addresses.cluster.clone(),
+        admin_address: addresses.admin.clone(),
+        client_url: addresses.client_url.clone(),
+        relay_addresses: ports
+            .map(|port| SocketAddr::new(addresses.relay_ip, port))
+            .collect(),
+        capacity: config.participants_max,
+        state: NodeState::Serving,
+        version: software_version(),
+    };
+    let own = config.floating.iter().map(|floating| floating.address);
+    record.with_moving_addresses(&own.collect::<Vec<_>>())
+}
+
+/// A part of the node that ends only with it.
+async fn without_end(part: impl Future<Output = ()>) -> anyhow::Result<()> {
+    part.await;
+    Ok(())
+}
+
+async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> anyhow::Result<()> {
+    let mut interval = tokio::time::interval(OBSERVE_INTERVAL);
+    loop {
+        interval.tick().await;
+        let status = group.status();
+        let set = |what: &'static str, value: u64| {
+            let value = i64::try_from(value).unwrap_or(i64::MAX);
+            metrics.group.with_label_values(&[what]).set(value);
+        };
+        set("term", status.term);
+        set("leader", status.leader.map_or(0, |leader| leader.0));
+        set("applied", status.applied.map_or(0, |applied| applied.index));
+        set(
+            "committed",
+            status.committed.map_or(0, |committed| committed.index),
+        );
+        set("revision", status.revision.0);
+        set("snapshot_retries", group.health().retries);
+        let (mut totals, mut discards) = (BTreeMap::new(), BTreeMap::new());
+        for shard in shards.handles() {
+            if let Some(view) = shard.inspect().await {
+                for (what, count) in view.totals() {
+                    *totals.entry(what).or_insert(0) += count;
+                }
+                for (reason, count) in view.discards() {
+                    *discards.entry(reason).or_insert(0) += count;
+                }
+            }
+        }
+        for (family, counts) in [(&metrics.media, totals), (&metrics.discards, discards)] {
+            for (label, count) in counts {
+                let count = i64::try_from(count).unwrap_or(i64::MAX);
+                family.with_label_values(&[label]).set(count);
+            }
+        }
+    }
+}
+
+fn write_rates(config: &Config) -> WriteRates {
+    let limit = &config.limit;
+    WriteRates {
+        session: WriteRate {
+            changes: limit.session_changes_per_second,
+            bytes: limit.session_change_bytes_per_second,
+        },
+        api: WriteRate {
+            changes: limit.api_changes_per_second,
+            bytes: limit.api_change_bytes_per_second,
+        },
+    }
+}
+
+fn session_config(config: &Config) -> SessionConfig {
+    let keys = config
+        .keys
+        .iter()
+        .map(|key| (key.key.clone(), key.secret.clone()))
+        .collect();
+    let (room, limit) = (&config.cluster.room, &config.cluster.limit);
+    let unlimited = |bytes: usize| if bytes == 0 { usize::MAX } else { bytes };
+    let defaults = SessionConfig::new(NodeId(config.node_id), Keys::new(keys));
+    SessionConfig {
+        region: config.region.clone(),
+        limits: SessionLimits {
+            signal_message_bytes_max: unlimited(limit.signal_message_size_limit),
+            metadata_bytes_max: unlimited(limit.max_metadata_size),
+            attributes_bytes_max: unlimited(limit.max_attributes_size),
+            room_name_bytes_max: unlimited(limit.max_room_name_length),
+            identity_bytes_max: unlimited(limit.max_participant_identity_length),
+            name_bytes_max: unlimited(limit.max_participant_name_length),
+            data_blob_key_bytes_max: unlimited(config.limit.max_data_blob_key_length),
+            data_blobs_bytes_max: unlimited(config.limit.max_data_blobs_size),
+            offers_per_second: config.limit.offers_per_second,
+            update_bytes_per_second: config.limit.update_bytes_per_second,
+            ..defaults.limits
+        },
+        ping_interval: Duration::from_secs(u64::from(config.ping_interval_s)),
+        ping_timeout: Duration::from_secs(u64::from(config.ping_timeout_s)),
+        auto_create: room.auto_create,
+        room_defaults: RoomOptions {
+            empty_timeout_ms: u64::from(room.empty_timeout) * 1000,
+            departure_timeout_ms: u64::from(room.departure_timeout) * 1000,
+            max_participants: room.max_participants,
+            ..RoomOptions::default()
+        },
+        remote_unmute: room.enable_remote_unmute,
+        data_blobs: config.data_blobs,
+        ..defaults
+    }
+}
