@@ -9,20 +9,21 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 # The newest that `go install` takes: later ones replace modules by forks that not every module proxy has.
 LIVEKIT := v1.13.5
 
-.PHONY: help demo test unit interop verify fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs page setup build package
+.PHONY: help demo test unit interop verify fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke page setup build package
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*##/\t/' | expand -t 17
 
-demo: page ## three local nodes and a page to make a call in
+demo: page ## three local nodes and a page to make a call in; REGIONS=3: three regions
 	cargo build --package flotilla-node --bin flotilla
-	$(TARGET)/debug/flotilla demo
+	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
 
 test: setup build ## installs what is needed, then runs every test
 	cargo test --workspace --no-fail-fast
 	$(MAKE) powercut CUTS=20
 	$(MAKE) interop
 	$(MAKE) failover-smoke
+	$(MAKE) regions-smoke
 	$(MAKE) chaos-smoke
 	$(MAKE) abuse-smoke
 
@@ -43,6 +44,15 @@ sim-test: ## 500 seeds, four of them twice, plans of old bugs, planted bugs
 sim-bugs: ## the simulator's planted bugs: which invariant catches each, and how soon
 	cargo run --release --package sim --bin sim -- --bugs tests/sim/bugs
 
+sim-regions: build ## simulated clusters of 5 to 10 regions (SEEDS=1000), and their planted bugs
+	$(TARGET)/debug/sim --regions --from $(or $(FROM),0) --seeds $(or $(SEEDS),1000)
+
+regions: setup build ## what clients see when one of three regions fails and returns (ROUNDS=30 of FAULTS), root needed
+	$(TARGET)/debug/chaos regions --rounds $(or $(ROUNDS),30) $(if $(FAULTS),--faults $(FAULTS))
+
+regions-smoke: setup build ## a region killed behind slow DNS, and a region cut off, root needed
+	$(TARGET)/debug/chaos regions --faults kill-late,cut --json artifacts/regions-smoke.json
+
 powercut: build ## cuts the power under a writing store (CUTS=200 by default), root needed
 	$(TARGET)/debug/powercut --cuts $(or $(CUTS),200)
 
@@ -60,7 +70,7 @@ failover-smoke: setup build ## a follower killed, a link cut, a node drained, th
 	$(TARGET)/debug/chaos failover --rounds 3 --faults kill-follower,cut-link,drain --quiet 5 \
 		--python 2 --node 2 --chromium 1 --hears 2 --json artifacts/failover-smoke.json $(FAILOVER_ARGS)
 
-rolling-upgrade: setup build ## a cluster goes from the version before (OLD=commit) to this one and back during a call with ten clients, root needed
+rolling-upgrade: setup build ## a cluster goes from the version before (OLD=commit) to this one and back during a call with ten clients, then gains a region, root needed
 	tests/previous.sh $(TARGET)/previous $(OLD)
 	$(TARGET)/debug/chaos rolling-upgrade --old $(TARGET)/previous/flotilla --back $(UPGRADE_ARGS)
 
@@ -96,12 +106,14 @@ fix: ## formats and applies the lints' suggestions
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-bench: setup page ## commits beside etcd, packets beside LiveKit's server and another build (AGAINST=PATH), idle nodes, builds (also of OLD=commit); QUICK=1: three minutes, root needed
+bench: setup page ## commits beside etcd, packets beside LiveKit's server and another build (AGAINST=PATH), idle nodes, latency between regions, builds (also of OLD=commit); QUICK=1: three minutes, root needed
 	GOBIN=$(abspath $(TARGET))/livekit go install github.com/livekit/livekit-server/cmd/server@$(LIVEKIT)
-	cargo build --release --workspace --bin flotilla --bin bench-commits --bin bench-forward
-	$(TARGET)/release/bench-commits $(if $(QUICK),--writers 64 --rounds 1 --seconds 3)
+	cargo build --release --workspace --bin flotilla --bin bench-commits --bin bench-forward --bin chaos
+	$(TARGET)/release/bench-commits $(if $(QUICK),--writers 64 --rounds 1 --seconds 3) \
+		$(if $(AGAINST),$(addprefix --against ,$(wildcard $(dir $(AGAINST))bench-commits)))
 	$(TARGET)/release/bench-forward --livekit $(TARGET)/livekit/server $(if $(AGAINST),--against $(AGAINST)) \
 		$(if $(QUICK),--turns 6) $(BENCH_ARGS)
+	$(TARGET)/release/chaos region-latency $(if $(QUICK),--seconds 5)
 	$(if $(QUICK),,tests/bench/builds.sh)
 	$(if $(OLD),tests/bench/builds.sh $(OLD))
 

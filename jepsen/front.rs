@@ -17,7 +17,7 @@ use prost::Message as _;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use crate::clock::{Ms, now_ms};
@@ -77,6 +77,8 @@ struct Shared {
     /// Without power nothing is carried and nobody is answered.
     power: watch::Sender<bool>,
     expects_silence: AtomicBool,
+    is_refusing: AtomicBool,
+    strays: Notify,
     wanted: Mutex<Vec<u64>>,
     knocks: Mutex<Vec<Knock>>,
     marks: Mutex<Vec<Mark>>,
@@ -98,6 +100,8 @@ impl Fronts {
             up,
             power: watch::Sender::new(true),
             expects_silence: AtomicBool::new(true),
+            is_refusing: AtomicBool::new(false),
+            strays: Notify::new(),
             wanted: Mutex::new(wanted),
             knocks: Mutex::default(),
             marks: Mutex::default(),
@@ -142,6 +146,18 @@ impl Fronts {
             .store(expected, Ordering::Relaxed);
     }
 
+    /// Resets new connections, as a name does that still leads to a dead region.
+    pub(crate) fn set_refusing(&self, is_refusing: bool) {
+        self.shared
+            .is_refusing
+            .store(is_refusing, Ordering::Relaxed);
+    }
+
+    /// Resets the connections that do not lead to their client's wanted node.
+    pub(crate) fn reset_strays(&self) {
+        self.shared.strays.notify_waiters();
+    }
+
     /// Whether a node passes its health check.
     pub(crate) fn is_up(&self, node: u64) -> bool {
         self.shared.up.borrow()[index_of(node)]
@@ -172,7 +188,8 @@ fn index_of(node: u64) -> usize {
 }
 
 async fn check(shared: Arc<Shared>, index: usize) {
-    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+    // More nodes are asked more rarely: the checks share the machine with what is measured.
+    let mut tick = tokio::time::interval(CHECK_INTERVAL * (shared.nodes.len() as u32 / 3).max(1));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
@@ -236,6 +253,9 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
     let Ok(head) = read_head(&mut client_side).await else {
         return;
     };
+    if shared.is_refusing.load(Ordering::Relaxed) {
+        return reset(&client_side);
+    }
     let found = tokio::time::timeout(QUEUE_MAX, connect(&shared, client)).await;
     let Ok((node, mut node_side)) = found else {
         reset(&client_side);
@@ -254,9 +274,11 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
         node_side.write_all(&head).await?;
         tokio::io::copy_bidirectional(&mut client_side, &mut node_side).await
     };
+    let is_stray = shared.wanted.lock().expect("no holder panics")[client] != node;
     let ended = tokio::select! {
         biased;
         _ = power.wait_for(|on| !*on) => false,
+        () = shared.strays.notified(), if is_stray => false,
         ended = carried => ended.is_ok(),
         _ = lives.wait_for(|lives| !lives[index_of(node)]) => false,
     };

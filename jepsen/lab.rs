@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use testkit::client::{Client, Options};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Verdict;
@@ -39,6 +40,15 @@ impl Names {
 
 /// Address of the judging process, where the fronts listen.
 pub(crate) const SWITCH_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 254);
+
+/// Joins with the test client, from the judging process.
+pub(crate) async fn connect(url: &str, token: String) -> Result<Client> {
+    Client::connect(Options {
+        bind: format!("{SWITCH_ADDRESS}:0"),
+        ..Options::new(url, token)
+    })
+    .await
+}
 
 /// Address of a node.
 pub(crate) fn node_address(id: u64) -> Ipv4Addr {
@@ -181,6 +191,15 @@ pub(crate) async fn play_bare_with(
     environment: &[(&str, String)],
 ) -> Result<Verdict> {
     Lab::bare(nodes)?.play("10", more, environment).await
+}
+
+/// As [`play_in`], with namespaces for nodes and clients that an emulator will join.
+pub(crate) async fn play_apart(nodes: u64, clients: usize) -> Result<Verdict> {
+    let mut lab = Lab::bare(nodes)?;
+    for index in 0..clients {
+        lab.add(&lab.names.client(index))?;
+    }
+    lab.play("-5", &[], &[]).await
 }
 
 /// The same in one namespace, in which every address of 10.79.0.0/16 is local: many clients on one machine.

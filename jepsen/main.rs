@@ -21,6 +21,7 @@ mod net;
 mod outside;
 mod power;
 mod probe;
+mod regions;
 mod report;
 mod rolling;
 mod run;
@@ -59,6 +60,10 @@ enum Plan {
     RollingUpgrade(rolling::Options),
     /// The power of all nodes goes at one moment, under people on three SDKs; needs root.
     PowerLoss(power::Options),
+    /// People on three SDKs in three regions, while one region fails; needs root.
+    Regions(regions::Options),
+    /// Measures the latency that nodes add between regions; needs root.
+    RegionLatency(regions::latency::Options),
     /// What this machine can do to a cluster.
     Doctor,
     /// A plan drawn from a seed, carried out and judged; needs root.
@@ -111,6 +116,8 @@ async fn main() -> anyhow::Result<ExitCode> {
         Plan::Failover(options) => failover::run(options, arguments.out).await?,
         Plan::RollingUpgrade(options) => rolling::run(options, arguments.out).await?,
         Plan::PowerLoss(options) => power::run(options, arguments.out).await?,
+        Plan::Regions(options) => regions::run(options).await?,
+        Plan::RegionLatency(options) => regions::latency::run(options).await?,
         Plan::Doctor => examine(),
         Plan::Run(options) => run::run(options).await?,
         Plan::Smoke(options) => run::smoke(options).await?,

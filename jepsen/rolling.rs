@@ -1,23 +1,26 @@
 //! Plan: one node after the other is stopped and started with another version of the program, under
-//! people on three SDKs.
+//! people on three SDKs. Then the cluster gets a second region.
 //!
 //! Promise: a call survives an upgrade of the whole cluster, and the way back: nobody leaves, nothing is
 //! lost, nobody joins anew. At each step all nodes, whichever version they run, have the same state.
 //! Judged as [`crate::failover`] judges; runs in the namespaces of a [`crate::lab::Lab`].
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use testkit::cluster::binary;
+use serde_json::json;
+use testkit::cluster::{Place, binary};
+use testkit::token;
 
 use crate::clock::{Ms, now_ms};
 use crate::failover::judge::Touched;
 use crate::failover::report::{self, Report, Round};
 use crate::failover::run::prove;
-use crate::failover::stage::{BEFORE, Cast, LIVE_MAX, Stage, places};
-use crate::lab::{self, NODES, Names};
+use crate::failover::stage::{BEFORE, Cast, LIVE_MAX, ROOM, Stage, places};
+use crate::lab::{self, NODES, Names, SWITCH_ADDRESS};
 use crate::wire::capture::Capture;
 use crate::{Verdict, say};
 
@@ -149,7 +152,46 @@ async fn play(
             .transpose()?;
         report.add(name, rounds, wire);
     }
+    let round = add_region(stage).await?;
+    report::print_round("second region", &round);
+    report.add("second region", vec![round], None);
     Ok(report)
+}
+
+/// Adds a region of one node beside the call. A hidden listener there must get every track.
+async fn add_region(stage: &mut Stage) -> Result<Round> {
+    let leader = stage.leader()?;
+    let at = now_ms();
+    stage.record_from(at - BEFORE);
+    let place = Place {
+        region: "second",
+        address: SWITCH_ADDRESS.into(),
+        ..Place::here()
+    };
+    let node = tokio::task::block_in_place(|| stage.cluster.add(place, &json!({})))?;
+    let token = token::join(ROOM, "far", &json!({ "hidden": true }));
+    let mut listener = lab::connect(&stage.cluster.node(node).url, token).await?;
+    let deadline = tokio::time::Instant::now() + LIVE_MAX;
+    let mut tracks = BTreeSet::new();
+    while tracks.len() < 2 * stage.agents.len() {
+        let packet = tokio::time::timeout_at(deadline, listener.packets.recv()).await;
+        let packet = packet.ok().flatten();
+        tracks.insert(
+            packet
+                .with_context(|| format!("only {} tracks reach the second region", tracks.len()))?
+                .track,
+        );
+    }
+    listener.leave().await;
+    let judgement = stage.observe(Touched::None, at, now_ms()).await;
+    Ok(Round {
+        number: 0,
+        hit: None,
+        leader,
+        detection_ms: None,
+        front_ms: None,
+        judgement,
+    })
 }
 
 /// Stops a node as an operator does and starts it with `program`, from a whole cluster to a whole one.

@@ -192,15 +192,19 @@ impl Group {
 
     /// Founds a cluster: this node becomes its single voter. Other nodes join it.
     pub async fn bootstrap(&self) -> Result<(), BootstrapError> {
+        let cluster = self.cluster_id();
+        self.bootstrap_in(cluster.unwrap_or_else(|| format!("C_{:016x}", rand::random::<u64>())))
+            .await
+    }
+
+    /// As [`Group::bootstrap`], for a further group of the cluster with this id.
+    pub async fn bootstrap_in(&self, cluster: String) -> Result<(), BootstrapError> {
         let core = &self.core;
         if self.is_initialized() {
             return Err(BootstrapError::Initialized(
                 self.cluster_id().unwrap_or_default(),
             ));
         }
-        let cluster = self
-            .cluster_id()
-            .unwrap_or_else(|| format!("C_{:016x}", rand::random::<u64>()));
         core.local
             .cluster
             .adopt(&cluster)
@@ -415,6 +419,22 @@ impl Group {
     #[must_use]
     pub fn state(&self) -> Arc<State> {
         self.core.history.state()
+    }
+
+    /// Waits until the state applied here meets a condition.
+    pub async fn wait_for(&self, mut is_met: impl FnMut(&State) -> bool) {
+        let mut applied = self.core.history.watch();
+        // The sender lives as long as this handle.
+        let _ = applied.wait_for(|applied| is_met(&applied.state)).await;
+    }
+
+    /// The state at a revision that ended a log entry, if it is still kept.
+    #[must_use]
+    pub fn state_at(&self, revision: Revision) -> Option<Arc<State>> {
+        let newest = self.state();
+        let next = self.core.history.since(revision, 1).ok()?.pop();
+        let state = next.map_or(newest, |change| Arc::clone(&change.before));
+        (state.revision == revision).then_some(state)
     }
 
     /// The newest state applied here, with its place in the log.

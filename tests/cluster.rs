@@ -3,8 +3,10 @@
 //! Judged from outside only: HTTP, signalling and `flotilla admin --json`. A cluster ends with its
 //! value; a node that printed a panic fails the test that owned it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -37,6 +39,8 @@ pub fn binary() -> Result<PathBuf> {
 /// Where a node runs.
 #[derive(Clone, Debug)]
 pub struct Place {
+    /// Its region.
+    pub region: &'static str,
     /// Address that everything of the node listens on.
     pub address: IpAddr,
     /// Network namespace its process runs in; none for this process's own.
@@ -56,6 +60,7 @@ impl Place {
     #[must_use]
     pub fn here() -> Self {
         Self {
+            region: "local",
             address: IpAddr::V4(Ipv4Addr::LOCALHOST),
             namespace: None,
             binary: None,
@@ -112,7 +117,7 @@ impl Node {
             "port": port,
             "bind_addresses": [address],
             "keys": { KEY: SECRET },
-            "region": "local",
+            "region": place.region,
             "rtc": { "udp_port": udp, "node_ip": address },
             "cluster": {
                 "name": "test",
@@ -141,6 +146,16 @@ impl Node {
             log: home.join("log.txt"),
             process: None,
         })
+    }
+
+    /// `cluster join`, then the start.
+    fn join(&mut self, peer: &str) -> Result<()> {
+        let config = self.config.display().to_string();
+        run(
+            &self.place.program()?,
+            &["cluster", "join", "--config", &config, "--peer", peer],
+        )?;
+        self.start()
     }
 
     /// Starts the process.
@@ -291,11 +306,11 @@ impl Node {
     }
 }
 
-/// Some nodes of one region.
+/// Some nodes, of one region or several.
 pub struct Cluster {
     /// The nodes; node `n` stands at `n - 1`.
     pub nodes: Vec<Node>,
-    _folder: TempDir,
+    folder: TempDir,
 }
 
 impl Cluster {
@@ -334,32 +349,103 @@ impl Cluster {
             .context("a cluster has a node")?
             .cluster_address
             .clone();
-        let mut cluster = Self {
-            nodes,
-            _folder: folder,
-        };
+        let mut cluster = Self { nodes, folder };
         let config = cluster.nodes[0].config.display().to_string();
         let program = cluster.nodes[0].place.program()?;
         run(&program, &["cluster", "init", "--config", &config])?;
         cluster.nodes[0].start()?;
         cluster.wait_for(0)?;
         for index in 1..cluster.nodes.len() {
-            let config = cluster.nodes[index].config.display().to_string();
-            let program = cluster.nodes[index].place.program()?;
-            run(
-                &program,
-                &["cluster", "join", "--config", &config, "--peer", &seed],
-            )?;
-            cluster.nodes[index].start()?;
+            cluster.nodes[index].join(&seed)?;
         }
         for index in 1..cluster.nodes.len() {
             cluster.wait_for(index)?;
         }
-        let voters = cluster.nodes.len().min(3);
-        wait(Duration::from_secs(20), "every node votes", || {
-            Ok(cluster.voters()? >= voters)
-        })?;
+        cluster.wait_until_formed()?;
         Ok(cluster)
+    }
+
+    /// Lets one more node join at the first one. Returns its id.
+    ///
+    /// # Errors
+    /// What `cluster join` printed when it failed, or what did not come up.
+    pub fn add(&mut self, place: Place, settings: &Value) -> Result<u64> {
+        let id = self.nodes.len() as u64 + 1;
+        // An attempt that was refused has left a folder.
+        let _ = std::fs::remove_dir_all(self.folder.path().join(format!("n{id}")));
+        let mut node = Node::new(id, self.folder.path(), &[], place, settings)?;
+        node.join(&self.nodes[0].cluster_address)?;
+        self.nodes.push(node);
+        self.wait_until_answers(id)?;
+        self.wait_until_formed()?;
+        Ok(id)
+    }
+
+    /// Waits until each region has its voters, and knows the nodes and the URL of each other region.
+    fn wait_until_formed(&self) -> Result<()> {
+        let mut regions: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+        for node in self.nodes.iter().filter(|node| node.process.is_some()) {
+            regions.entry(node.place.region).or_default().push(node.id);
+        }
+        let limit = Duration::from_secs(20);
+        for nodes in regions.values() {
+            wait(limit, "every node votes", || {
+                Ok(self.voters(nodes[0])? >= nodes.len().min(3))
+            })?;
+            for (name, theirs) in regions.iter().filter(|_| regions.len() > 1) {
+                wait(limit, "the regions know each other", || {
+                    let seen = self.region_at(nodes[0], name)?;
+                    Ok(seen["nodes"] == json!(theirs)
+                        && seen["url"] != ""
+                        && seen["status"] == "serving"
+                        && seen["leader"].is_u64())
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A region as `flotilla admin regions` shows it at a node.
+    ///
+    /// # Errors
+    /// The node does not answer, or does not know the region.
+    pub fn region_at(&self, node: u64, name: &str) -> Result<Value> {
+        let listed = self.admin_of(node, &["regions"])?;
+        let mut regions = listed["regions"].as_array().into_iter().flatten();
+        regions
+            .find(|region| region["name"] == name)
+            .cloned()
+            .context("the region is not listed")
+    }
+
+    /// Checks by `flotilla admin routes` that tracks cross regions, and that none enters a region twice.
+    ///
+    /// # Errors
+    /// The routes.
+    pub fn check_crossings(&self, room: &str) -> Result<()> {
+        let listed = self.admin(&["routes", room])?;
+        let routes = listed["routes"].as_array().into_iter().flatten();
+        let crossing = routes.filter(|route| route["from_region"] != route["to_region"]);
+        let entries: Vec<_> = crossing
+            .map(|route| (route["track"].as_str(), route["to_region"].as_str()))
+            .collect();
+        ensure!(
+            !entries.is_empty() && BTreeSet::from_iter(&entries).len() == entries.len(),
+            "{listed}"
+        );
+        Ok(())
+    }
+
+    /// SIGKILL to several nodes, before it waits for the end of any.
+    ///
+    /// # Errors
+    /// If a process cannot be killed.
+    pub fn kill_together(&mut self, ids: RangeInclusive<u64>) -> Result<()> {
+        let mut children: Vec<_> = ids.filter_map(|id| self.node(id).process.take()).collect();
+        children.iter_mut().try_for_each(Child::kill)?;
+        Ok(children
+            .iter_mut()
+            .try_for_each(|child| child.wait().map(drop))?)
     }
 
     fn wait_for(&self, index: usize) -> Result<()> {
@@ -436,8 +522,8 @@ impl Cluster {
         Ok(())
     }
 
-    fn voters(&self) -> Result<usize> {
-        let status = self.admin(&["status"])?;
+    fn voters(&self, node: u64) -> Result<usize> {
+        let status = self.admin_of(node, &["status"])?;
         let nodes = status["nodes"].as_array().context("status lists nodes")?;
         Ok(nodes.iter().filter(|node| node["role"] == "voter").count())
     }

@@ -4,5 +4,6 @@
 pub mod client;
 pub mod cluster;
 pub mod disk;
+pub mod process;
 pub mod room_service;
 pub mod token;

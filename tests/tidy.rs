@@ -52,7 +52,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         folder: "src/control",
         ours: &["flotilla-model", "flotilla-media"],
-        outside: Outside::Only(&["tracing"]),
+        outside: Outside::Only(&["ipnet", "thiserror", "tracing"]),
         pure: true,
     },
     Layer {

@@ -27,10 +27,22 @@ pub(crate) enum Touched {
     None,
     /// A node with its clients.
     Node(u64),
+    /// The nodes from one id to another, with their clients: a region.
+    Nodes(u64, u64),
     /// What passes between two nodes.
     Link(u64, u64),
     /// Every node with its clients.
     All,
+}
+
+impl Touched {
+    fn hits(self, node: u64) -> bool {
+        match self {
+            Self::Node(hit) => node == hit,
+            Self::Nodes(first, last) => (first..=last).contains(&node),
+            Self::None | Self::Link(..) | Self::All => false,
+        }
+    }
 }
 
 /// How a stream stands to the fault.
@@ -52,9 +64,9 @@ pub(crate) enum Path {
 impl Path {
     fn of(touched: Touched, from: u64, to: u64) -> Self {
         match touched {
-            Touched::Node(hit) if from == hit && to == hit => Self::WithinHit,
-            Touched::Node(hit) if from == hit => Self::HitToOthers,
-            Touched::Node(hit) if to == hit => Self::OthersToHit,
+            _ if touched.hits(from) && touched.hits(to) => Self::WithinHit,
+            _ if touched.hits(from) => Self::HitToOthers,
+            _ if touched.hits(to) => Self::OthersToHit,
             Touched::All => Self::WithinHit,
             Touched::Link(a, b) if (from, to) == (a, b) || (from, to) == (b, a) => Self::AcrossLink,
             _ => Self::Untouched,
@@ -373,7 +385,7 @@ fn returns(window: &Window, clients: &[Client]) -> Vec<Return> {
                     .find(|event| event.name == name)
                     .map(|event| event.at - window.fault)
             };
-            let hit = matches!(window.touched, Touched::Node(node) if node == client.home);
+            let hit = window.touched.hits(client.home);
             let disturbed =
                 after("reconnecting").is_some() || after("signal_reconnecting").is_some();
             let knocks = |ask: Ask| {

@@ -134,7 +134,7 @@ impl Stage {
     fn place_browsers(&mut self, touched: Touched, round: u32) {
         let first = match touched {
             Touched::Node(id) | Touched::Link(id, _) => id,
-            Touched::None | Touched::All => 1,
+            Touched::None | Touched::Nodes(..) | Touched::All => 1,
         };
         let browsers = self
             .agents

@@ -65,14 +65,20 @@ impl Cast {
 pub(crate) fn places(names: Names, binary: Option<&Path>, floating: bool) -> Vec<Place> {
     (1..=NODES)
         .map(|id| Place {
-            address: node_address(id).into(),
-            namespace: Some(names.node(id)),
             binary: binary.map(Path::to_owned),
-            data: None,
             floating: floating.then(|| floating_address(id).into()),
-            environment: Vec::new(),
+            ..place(names, id)
         })
         .collect()
+}
+
+/// The place of a node in the lab.
+pub(crate) fn place(names: Names, id: u64) -> Place {
+    Place {
+        address: node_address(id).into(),
+        namespace: Some(names.node(id)),
+        ..Place::here()
+    }
 }
 
 /// Cluster, fronts and clients.
@@ -92,6 +98,17 @@ impl Stage {
     /// Starts the nodes at their places and a process for each client, which has not joined yet.
     pub(crate) async fn set(cast: Cast, names: Names, places: &[Place]) -> Result<Self> {
         let cluster = tokio::task::block_in_place(|| Cluster::start_at(places, &json!({})))?;
+        let homes = (1..=NODES).cycle().take(cast.clients()).collect();
+        Self::around(cluster, cast, names, homes).await
+    }
+
+    /// The same with nodes that run, and a node for each client.
+    pub(crate) async fn around(
+        cluster: Cluster,
+        cast: Cast,
+        names: Names,
+        homes: Vec<u64>,
+    ) -> Result<Self> {
         let kinds: Vec<(Kind, usize)> = [
             (Kind::Python, cast.python),
             (Kind::Node, cast.node),
@@ -100,7 +117,6 @@ impl Stage {
         .into_iter()
         .flat_map(|(kind, count)| (0..count).map(move |index| (kind, index)))
         .collect();
-        let homes: Vec<u64> = (1..=NODES).cycle().take(kinds.len()).collect();
         let addresses: Vec<SocketAddr> = cluster
             .nodes
             .iter()
@@ -429,7 +445,7 @@ impl Stage {
     }
 
     /// Copies logs beside the report, for whoever looks into a failure.
-    fn keep_logs(&self, beside: &Path) -> Result<()> {
+    pub(crate) fn keep_logs(&self, beside: &Path) -> Result<()> {
         let folder = beside.with_extension("logs");
         std::fs::create_dir_all(&folder)?;
         for node in &self.cluster.nodes {
@@ -442,7 +458,7 @@ impl Stage {
     }
 
     /// Ends everything.
-    async fn strike(self) -> Result<()> {
+    pub(crate) async fn strike(self) -> Result<()> {
         let _ = self.network.heal();
         join_all(self.agents.into_iter().map(Agent::quit)).await;
         let mut cluster = self.cluster;

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 pub const CONFIRM_INTERVAL: Duration = Duration::from_millis(1000);
 /// How long the direct way must have been well before it is used again.
 const WELL_FOR: Duration = Duration::from_millis(1000);
-/// Pause before others are asked about the same node again.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// How often per bound of silence others are asked about the same node.
+const ASKS_PER_BOUND: u32 = 5;
 
 /// What is known of another node.
 #[derive(Clone, Copy, Debug)]
@@ -150,7 +150,7 @@ impl Detours {
             return Vec::new();
         };
         way.is_asked = false;
-        way.ask_at = now + ASK_AGAIN;
+        way.ask_at = now + self.bound / ASKS_PER_BOUND;
         let Some(best) = hearing.first() else {
             return way.leave(node);
         };

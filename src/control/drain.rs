@@ -58,13 +58,14 @@ impl Plan {
         self.since.map_or(LOOK_INTERVAL, |_| STEP)
     }
 
-    /// Who moves next: nobody unless this node is draining and another one can take them.
+    /// Who moves next: nobody unless this node is draining and another one can take them. A move to this node
+    /// itself means that the client should go to another region.
     pub fn pick(&mut self, now: Instant, state: &State) -> Vec<Rehome> {
         let is_draining = state
             .nodes
             .get(&self.node)
             .is_some_and(|node| node.state == NodeState::Draining);
-        if !is_draining {
+        if !is_draining && !state.regions.is_closed() {
             self.since = None;
             self.picked_at = None;
             self.earned = 0.0;
@@ -101,7 +102,9 @@ impl Plan {
             {
                 continue;
             }
-            let Some(home) = state.standby(participant) else {
+            let standby = state.standby(participant).filter(|_| is_draining);
+            let Some(home) = standby.or(state.regions.has_alternative().then_some(self.node))
+            else {
                 break;
             };
             self.earned -= 1.0;

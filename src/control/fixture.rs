@@ -1,5 +1,7 @@
 //! A small cluster's state for the control tasks' tests.
 
+pub mod regions;
+
 use std::collections::BTreeSet;
 use std::time::Instant;
 

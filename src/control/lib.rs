@@ -1,4 +1,4 @@
-//! What a node decides about the cluster: liveness, leases, verdicts, drains and detours.
+//! What a node decides about the cluster: liveness, leases, verdicts, drains, detours and imports.
 //!
 //! Each decider takes the time and the facts as arguments, and returns actions. `flotilla-node` runs
 //! them with real clocks and sockets, the simulator with virtual ones.
@@ -13,7 +13,10 @@ pub mod guard;
 pub mod health;
 pub mod judge;
 pub mod lease;
+pub mod mirror;
+pub mod nearest;
 pub mod orphans;
 pub mod rebalance;
+pub mod regions;
 pub mod sign;
 pub mod verdict;

@@ -8,10 +8,12 @@
 
 mod edit;
 mod expire;
+mod import;
 mod join;
 mod met;
 mod node;
 mod participant;
+mod region;
 mod room;
 mod route;
 mod subscription;
@@ -32,6 +34,7 @@ use crate::id::{Identity, NodeId, ParticipantSid, Revision, RoomName, UnixMillis
 use crate::map::Map;
 use crate::participant::Participant;
 use crate::permission::Revocation;
+use crate::region::Regions;
 use crate::request::{Answer, Carried, Requests};
 use crate::room::Room;
 
@@ -50,6 +53,9 @@ pub struct State {
     pub revocations: Map<(RoomName, Identity), Revocation>,
     /// Requests applied, so that none applies twice.
     pub requests: Requests,
+    /// Other regions. Snapshots have them behind the state ([`crate::encoding`]).
+    #[serde(skip)]
+    pub regions: Regions,
     /// Index of all deadlines; derived.
     #[serde(skip)]
     deadlines: Deadlines,
@@ -102,6 +108,9 @@ impl State {
             result.is_ok() || events.is_empty(),
             "a refused command changes nothing"
         );
+        if result.is_ok() {
+            self.note_for_export(entry.at, &entry.command, &events);
+        }
         let answer = Answer::of(&result);
         self.requests
             .remember(self.revision, entry.request, entry.at, answer);
@@ -137,7 +146,12 @@ impl State {
     }
 
     fn run(&mut self, context: &mut Context<'_>, command: &Command) -> Result<Reply, Rejection> {
+        if self.serving_region(command).is_some() && !self.is_met(command) {
+            return Err(Rejection::StaleEpoch);
+        }
         match command {
+            Command::Rejoin(join) => self.rejoin(context, join),
+            Command::Region(command) => self.run_region(context, command),
             Command::PutNode(node) => self.put_node(context, node),
             Command::SetNodeState { node, state } => self.set_node_state(context, *node, *state),
             Command::RemoveNodeV1 { node } => self.remove_node_v1(context, *node),
@@ -274,7 +288,7 @@ impl State {
             },
             Carried::Room => Outcome::Room(Arc::clone(self.room(room_of(command)?)?)),
             Carried::Joined => {
-                let Command::Join(join) = command else {
+                let (Command::Join(join) | Command::Rejoin(join)) = command else {
                     return Err(Rejection::StaleSession);
                 };
                 let (room, participant) = self.session(&join.room, &join.identity, &join.sid)?;
@@ -302,6 +316,15 @@ impl State {
             }
         };
         Ok(Reply { version, outcome })
+    }
+
+    /// Gives a decoded state its regions back.
+    pub(crate) fn restore_regions(&mut self, regions: Regions) {
+        for (subject, tombstone) in &regions.tombstones {
+            self.deadlines
+                .change(Due::Tombstone(subject.clone()), None, Some(tombstone.until));
+        }
+        self.regions = regions;
     }
 
     fn room(&self, name: &RoomName) -> Result<&Arc<Room>, Rejection> {
@@ -358,6 +381,7 @@ impl From<Stored> for State {
             rooms: stored.rooms,
             revocations: stored.revocations,
             requests: stored.requests,
+            regions: Regions::default(),
             deadlines,
         }
     }

@@ -11,12 +11,14 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::cluster::{LossCause, Node, NodeState, Stint};
+use crate::encoding::REGIONS_SINCE;
 use crate::id::{
-    BootId, Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName, RoomSid, TrackSid,
-    UnixMillis, Version,
+    BootId, Epoch, Identity, NodeId, ParticipantSid, Region, RequestId, RoomName, RoomSid,
+    TrackSid, UnixMillis, Version,
 };
 use crate::participant::{Client, LeaveReason, Participant};
 use crate::permission::{Permission, SubscriptionPermission};
+use crate::region::RegionCommand;
 use crate::room::{Room, RoomOptions};
 use crate::track::Track;
 
@@ -329,6 +331,17 @@ pub enum Command {
         /// Most bytes that the participant may keep with this, keys included, as its node is configured.
         bytes_max: u64,
     },
+    /// A new join takes over the present session of its identity, whose sid it names. The tracks stay,
+    /// and other participants see no departure. Since encoding version 7.
+    Rejoin(Box<Join>),
+    /// A change that is about regions. Since encoding version 7.
+    Region(Box<RegionCommand>),
+}
+
+impl From<RegionCommand> for Command {
+    fn from(command: RegionCommand) -> Self {
+        Self::Region(Box::new(command))
+    }
 }
 
 impl Command {
@@ -384,6 +397,7 @@ impl Command {
     pub const fn since_version(&self) -> u8 {
         // Every command stands here, so that a new one cannot be forgotten.
         match self {
+            Self::Rejoin(_) | Self::Region(_) => REGIONS_SINCE,
             Self::PutRoom { .. } | Self::StoreDataBlob { .. } => 6,
             Self::NodeLostIn { .. } | Self::NodeReturns { .. } => 5,
             Self::NodeLostTo { .. } | Self::ReleaseAddresses { .. } => 4,
@@ -501,6 +515,12 @@ pub enum Rejection {
     /// A limit would be passed.
     #[error("limit exceeded: {0}")]
     LimitExceeded(String),
+    /// No such region. Since encoding version 7.
+    #[error("region {0} does not exist")]
+    RegionNotFound(Region),
+    /// The state of the regions does not allow it. Since encoding version 7.
+    #[error("{0}")]
+    RegionRefused(String),
 }
 
 /// Sources that a permission check names, kept here so that rejections read alike.

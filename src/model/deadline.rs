@@ -6,6 +6,7 @@
 
 use crate::id::{Identity, RoomName, UnixMillis};
 use crate::map::Map;
+use crate::region::Subject;
 
 /// Who or what a deadline is for.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -16,6 +17,8 @@ pub enum Due {
     Room(RoomName),
     /// A revocation that need not be kept any longer.
     Revocation(RoomName, Identity),
+    /// The same for a tombstone.
+    Tombstone(Subject),
 }
 
 /// Deadlines in order of time.

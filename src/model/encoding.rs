@@ -10,24 +10,31 @@
 
 use std::borrow::Cow;
 use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::State;
 use crate::command::Entry;
+use crate::export::Batch;
 use crate::id::{Identity, RoomName};
-use crate::participant::{DataBlobs, Participant};
+use crate::participant::{DataBlobs, Participant, Presence};
+use crate::region::{Regions, Stamps};
 use crate::room::Room;
 
 /// The newest version. Each has what the one before has, and appends: version 2 `Command::NodeLost`,
 /// `Command::RemoveNode` and `NodeState::Lost`, version 3 `Command::Depart`, version 4
 /// `Command::NodeLostTo` and `Command::ReleaseAddresses`, version 5 `Command::NodeLostIn` and
 /// `Command::NodeReturns`, version 6 `Command::PutRoom`, `Command::StoreDataBlob` and, behind the state
-/// in a snapshot, the participants' data blobs.
-pub const VERSION: u8 = 6;
+/// in a snapshot, the participants' data blobs. Version 7 appends `Command::Rejoin`, `Command::Region` and,
+/// behind the data blobs, what the state knows of regions.
+pub const VERSION: u8 = 7;
+
+/// The first version that knows regions.
+pub const REGIONS_SINCE: u8 = 7;
 
 /// The first version; the layouts of all later ones extend it.
 pub(crate) const VERSION_MIN: u8 = 1;
@@ -74,12 +81,96 @@ pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
 /// Bytes of a whole state. Costs about a microsecond per participant.
 #[must_use]
 pub fn encode_snapshot(state: &State) -> Vec<u8> {
-    let version = snapshot_version(state);
-    let bytes = encode(version, state);
-    if version < DATA_BLOBS_SINCE {
-        return bytes;
+    write_snapshot(state, Vec::new()).expect("every state has an encoding")
+}
+
+fn write_snapshot<W: Write>(state: &State, writer: W) -> postcard::Result<W> {
+    let regions = StoredRegions::of(state);
+    let version = if regions == StoredRegions::default() {
+        snapshot_version(state)
+    } else {
+        REGIONS_SINCE
+    };
+    let mut writer = postcard::to_io(&(version, state), writer)?;
+    if version >= DATA_BLOBS_SINCE {
+        writer = postcard::to_io(&stored_blobs(state), writer)?;
     }
-    postcard::to_extend(&stored_blobs(state), bytes).expect("every value has an encoding")
+    if version >= REGIONS_SINCE {
+        writer = postcard::to_io(&regions, writer)?;
+    }
+    Ok(writer)
+}
+
+/// Bytes of a message of the feed between regions.
+#[must_use]
+pub fn encode_batch(batch: &Batch) -> Vec<u8> {
+    encode(REGIONS_SINCE, batch)
+}
+
+/// The message that [`encode_batch`] was given.
+pub fn decode_batch(bytes: &[u8]) -> Result<Batch, DecodeError> {
+    decode(bytes)
+}
+
+/// Bytes that a value takes in an entry.
+#[must_use]
+pub fn encoded_len(value: &impl Serialize) -> usize {
+    postcard::experimental::serialized_size(value).expect("every value has an encoding")
+}
+
+/// What version 7 adds to a state.
+#[derive(PartialEq, Default, Serialize, Deserialize)]
+struct StoredRegions {
+    regions: Regions,
+    stamps: Vec<(RoomName, Arc<Stamps>)>,
+    presences: Vec<(RoomName, Identity, Presence)>,
+}
+
+impl StoredRegions {
+    fn of(state: &State) -> Self {
+        let mut stored = Self {
+            regions: state.regions.clone(),
+            ..Self::default()
+        };
+        for (name, room) in &state.rooms {
+            stored
+                .stamps
+                .extend(room.written.clone().map(|stamps| (name.clone(), stamps)));
+            for (identity, participant) in &room.participants {
+                if participant.presence != Presence::default() {
+                    stored.presences.push((
+                        name.clone(),
+                        identity.clone(),
+                        participant.presence.clone(),
+                    ));
+                }
+            }
+        }
+        stored
+    }
+
+    fn restore(self, state: &mut State) {
+        state.restore_regions(self.regions);
+        for (name, stamps) in self.stamps {
+            if let Some(room) = state.rooms.get_mut(&name) {
+                Arc::make_mut(room).written = Some(stamps);
+            }
+        }
+        for (room, identity, presence) in self.presences {
+            if let Some(participant) = participant_mut(state, &room, &identity) {
+                participant.presence = presence;
+            }
+        }
+    }
+}
+
+fn participant_mut<'a>(
+    state: &'a mut State,
+    room: &RoomName,
+    identity: &Identity,
+) -> Option<&'a mut Participant> {
+    let room = Arc::make_mut(state.rooms.get_mut(room)?);
+    room.participants.get_mut(identity).map(Arc::make_mut)
 }
 
 /// First version whose snapshots have data blobs behind the state.
@@ -108,7 +199,7 @@ fn keepers(state: &State) -> impl Iterator<Item = (&Room, &Participant)> {
     })
 }
 
-/// The version that first had everything in a state.
+/// The version that first had everything in a state without regions.
 fn snapshot_version(state: &State) -> u8 {
     if keepers(state).next().is_some() {
         DATA_BLOBS_SINCE
@@ -121,16 +212,18 @@ fn snapshot_version(state: &State) -> u8 {
 
 /// The state that [`encode_snapshot`] of this or an earlier version was given.
 pub fn decode_snapshot(bytes: &[u8]) -> Result<State, DecodeError> {
-    if bytes
-        .first()
-        .is_none_or(|version| *version < DATA_BLOBS_SINCE)
-    {
-        return decode(bytes);
-    }
-    let (mut state, stored): (State, StoredBlobs<'_>) = decode(bytes)?;
+    let ((mut state, stored), regions): ((State, StoredBlobs<'_>), StoredRegions) =
+        match bytes.first() {
+            Some(&DATA_BLOBS_SINCE) => (decode(bytes)?, StoredRegions::default()),
+            Some(REGIONS_SINCE..) => decode(bytes)?,
+            _ => return decode(bytes),
+        };
     for (room, identity, blobs) in stored {
-        state.restore_data_blobs(&room, &identity, blobs.into_owned());
+        if let Some(keeper) = participant_mut(&mut state, &room, &identity) {
+            keeper.data_blobs = blobs.into_owned();
+        }
     }
+    regions.restore(&mut state);
     Ok(state)
 }
 
@@ -139,13 +232,8 @@ pub fn decode_snapshot(bytes: &[u8]) -> Result<State, DecodeError> {
 #[must_use]
 pub fn state_hash(state: &State) -> u64 {
     // Postcard writes a few bytes at a time; the hash likes whole blocks.
-    let mut writer = BufWriter::with_capacity(8 * 1024, Hasher(Sha256::new()));
-    let version = snapshot_version(state);
-    writer.write_all(&[version]).expect("hashing does not fail");
-    writer = postcard::to_io(state, writer).expect("every state has an encoding");
-    if version >= DATA_BLOBS_SINCE {
-        writer = postcard::to_io(&stored_blobs(state), writer).expect("every value has one");
-    }
+    let writer = BufWriter::with_capacity(8 * 1024, Hasher(Sha256::new()));
+    let writer = write_snapshot(state, writer).expect("every state has an encoding");
     let Hasher(hash) = writer
         .into_inner()
         .unwrap_or_else(|_| unreachable!("hashing does not fail"));

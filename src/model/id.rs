@@ -127,6 +127,44 @@ number_id!(
     RequestId(u128)
 );
 
+impl UnixMillis {
+    /// The time a number of milliseconds later.
+    #[must_use]
+    pub const fn after(self, milliseconds: u64) -> Self {
+        Self(self.0.saturating_add(milliseconds))
+    }
+
+    /// This time, or the first one after `earlier` if that is later. Clocks of regions differ.
+    #[must_use]
+    pub fn above(self, earlier: Option<Self>) -> Self {
+        earlier.map_or(self, |earlier| self.max(earlier.after(1)))
+    }
+}
+
+impl Epoch {
+    /// Bits that count the moves within one term. Epochs stay below 2^53, and so exact in JSON, until 2039.
+    const MOVE_BITS: u32 = 12;
+    /// Lowest term but 0. Epochs of term 0 follow revisions, which stay far below it.
+    const TERM_MIN: u64 = 1 << 38;
+
+    /// The upper part of the epoch. It is 0 until the participant changes its region or joins again
+    /// under its old sid. From then on it is the log's time of the last such act.
+    #[must_use]
+    pub const fn term(self) -> u64 {
+        match self.0 >> Self::MOVE_BITS {
+            ..Self::TERM_MIN => 0,
+            term => term,
+        }
+    }
+
+    /// The first epoch of a later term that begins at this time.
+    #[must_use]
+    pub fn next_term(self, at: UnixMillis) -> Self {
+        let term = at.0.max(Self::TERM_MIN).max(self.term() + 1);
+        Self(term.saturating_mul(1 << Self::MOVE_BITS))
+    }
+}
+
 impl NodeId {
     /// `ND_…`, the form LiveKit's messages carry.
     #[must_use]

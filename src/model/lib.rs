@@ -12,6 +12,7 @@ pub mod command;
 pub mod deadline;
 pub mod encoding;
 pub mod event;
+pub mod export;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod id;
@@ -21,6 +22,7 @@ pub mod media;
 pub mod participant;
 pub mod permission;
 pub mod placement;
+pub mod region;
 pub mod request;
 pub mod room;
 pub mod track;

@@ -52,6 +52,23 @@ pub const ACTIVATION_MS: u64 = 60_000;
 /// afterwards: 30 days is far above what tokens are issued for.
 pub const REVOCATION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
+/// Regions of one cluster. Each imports all others.
+pub const REGIONS_MAX: usize = 32;
+/// Milliseconds for which a participant stays that no region exports any more.
+pub const WITHDRAWN_MS: u64 = 20_000;
+/// Milliseconds for which a seat is held for a join.
+pub const SEAT_MS: u64 = 10_000;
+/// Milliseconds for which the end of a session is remembered for other regions.
+pub const SESSION_TOMBSTONE_MS: u64 = 10 * 60 * 1000;
+/// Milliseconds for which the deletion of a room is remembered for other regions.
+pub const ROOM_TOMBSTONE_MS: u64 = 24 * 60 * 60 * 1000;
+/// Conflicts between regions that are kept for operators.
+pub const CONFLICTS_MAX: usize = 100;
+/// Bytes kept of the losing value of a conflict.
+pub const CONFLICT_BYTES_MAX: usize = 16 * 1024;
+/// Times that a participant may join again under one sid.
+pub const REJOINS_MAX: u8 = 63;
+
 /// Refuses more than `max` of something.
 pub fn check(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
     if count <= max {

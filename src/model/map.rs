@@ -97,6 +97,40 @@ impl<K, V> Map<K, V> {
 }
 
 impl<K: Ord, V> Map<K, V> {
+    /// Keys whose values differ in `newer`, in order, each with its old and its new value. Leaves
+    /// that both maps share are skipped.
+    pub fn changes<'a>(
+        &'a self,
+        newer: &'a Self,
+        is_same: impl Fn(&V, &V) -> bool,
+    ) -> Vec<(&'a K, Option<&'a V>, Option<&'a V>)> {
+        let mut changes = Vec::new();
+        if self.shares_all_with(newer) {
+            return changes;
+        }
+        let (mut olds, mut news) = (self.iter(), newer.iter());
+        let (mut old, mut new) = (olds.next(), news.next());
+        while let Some(key) = old.into_iter().chain(new).map(|(key, _)| key).min() {
+            let [before, after] =
+                [old, new].map(|entry| entry.filter(|(at, _)| *at == key).map(|(_, value)| value));
+            match before.zip(after) {
+                Some((before, after)) if std::ptr::eq(before, after) => {
+                    olds.skip_leaf();
+                    news.skip_leaf();
+                }
+                Some((before, after)) if is_same(before, after) => {}
+                _ => changes.push((key, before, after)),
+            }
+            if before.is_some() {
+                old = olds.next();
+            }
+            if after.is_some() {
+                new = news.next();
+            }
+        }
+        changes
+    }
+
     /// The value under `key`.
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
@@ -333,6 +367,10 @@ pub struct Iter<'a, K, V> {
 }
 
 impl<'a, K, V> Iter<'a, K, V> {
+    fn skip_leaf(&mut self) {
+        self.left -= std::mem::take(&mut self.leaf).len();
+    }
+
     fn descend(&mut self, mut node: &'a Node<K, V>) {
         loop {
             match node {
@@ -521,6 +559,25 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn changes_are_the_keys_that_differ(
+            len in 0..3000_u16,
+            edits in prop::collection::vec((0..3100_u16, prop::option::of(0..2_u8)), 0..200),
+        ) {
+            let old: Map<u16, u8> = (0..len).map(|key| (key, 0)).collect();
+            let mut new = old.clone();
+            for (key, value) in edits {
+                match value {
+                    Some(value) => new.insert(key, value),
+                    None => new.remove(&key),
+                };
+            }
+            let keys: Vec<u16> = (0..3100).collect();
+            let all = keys.iter().map(|key| (key, old.get(key), new.get(key)));
+            let differing: Vec<_> = all.filter(|(_, old, new)| old != new).collect();
+            prop_assert_eq!(old.changes(&new, u8::eq), differing);
+        }
+
         #[test]
         fn behaves_like_a_btree_map(
             steps in prop::collection::vec((0u8..4, 0u16..300, any::<u8>()), 0..2000),

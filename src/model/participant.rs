@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Epoch, Identity, NodeId, ParticipantSid, TrackSid, UnixMillis};
+use crate::id::{Epoch, Identity, NodeId, ParticipantSid, Region, TrackSid, UnixMillis};
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::track::Track;
 
@@ -77,7 +77,7 @@ pub struct Participant {
     /// Where it is in its life.
     pub state: ParticipantState,
     /// When it leaves with [`LeaveReason::JoinFailure`] unless it has become active; `None` once it
-    /// has.
+    /// has. For an imported participant: when it leaves because no region exports it.
     pub activate_by: Option<UnixMillis>,
     /// When it joined.
     pub joined_at: UnixMillis,
@@ -102,6 +102,28 @@ pub struct Participant {
     /// What it keeps for the others. Snapshots have it behind the state ([`crate::encoding`]).
     #[serde(skip)]
     pub data_blobs: DataBlobs,
+    /// Its region and its client's state. Snapshots have it behind the state too.
+    #[serde(skip)]
+    pub presence: Presence,
+}
+
+/// Which region serves a participant, and whether its client is there. Since encoding version 7.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct Presence {
+    /// The serving region; `None`: this one.
+    pub imported_from: Option<Region>,
+    /// Its node was lost or started again, and its client has not come back yet.
+    pub awaits_client: bool,
+    /// Times that a new join has taken over its sid.
+    pub rejoins: u8,
+}
+
+impl Presence {
+    /// Whether it is imported from this region.
+    #[must_use]
+    pub fn is_from(&self, region: &Region) -> bool {
+        self.imported_from.as_ref() == Some(region)
+    }
 }
 
 /// `livekit.ParticipantInfo.Kind` of egress.

@@ -4,11 +4,12 @@
 //! [`crate::apply`] keeps [`Room::routes`] equal to [`routes`] by small steps; [`routes`] is the
 //! definition that its tests compare with.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use crate::State;
 use crate::cluster::{Node, NodeState};
-use crate::id::{NodeId, ParticipantSid, TrackSid, fnv1a};
+use crate::id::{NodeId, ParticipantSid, Region, RoomName, TrackSid, fnv1a};
 use crate::map::Map;
 use crate::participant::Participant;
 use crate::room::{Room, Route};
@@ -88,9 +89,59 @@ pub fn route(to: NodeId, publisher: &Participant) -> Option<Route> {
 }
 
 impl State {
+    /// The relays that carry a track. They are its routes, except that the track enters each other
+    /// region once, at the room's gateway. The gateway feeds the nodes of its region.
+    #[must_use]
+    pub fn relays<'a>(&self, room: &'a Room, track: &TrackSid) -> Cow<'a, BTreeSet<Route>> {
+        if self.regions.own.is_none() {
+            return room
+                .routes
+                .get(track)
+                .map(Cow::Borrowed)
+                .unwrap_or_default();
+        }
+        let region_of = |id| self.node(id).map(|node| &node.region);
+        let mut relays = BTreeSet::new();
+        for route in room.routes.get(track).into_iter().flatten() {
+            let entered = region_of(route.to).filter(|to| Some(*to) != region_of(route.from));
+            let gateway = entered.and_then(|region| self.gateway(&room.name, region));
+            let gateway = gateway.unwrap_or(route.to);
+            relays.insert(Route {
+                to: gateway,
+                ..*route
+            });
+            if gateway != route.to {
+                relays.insert(Route {
+                    from: gateway,
+                    ..*route
+                });
+            }
+        }
+        Cow::Owned(relays)
+    }
+
+    /// The node through which a room's media enters a region: by rendezvous hashing among the serving
+    /// nodes, or else the draining ones. Joins and departures do not change it.
+    #[must_use]
+    pub fn gateway(&self, room: &RoomName, region: &Region) -> Option<NodeId> {
+        let hash = fnv1a(room.as_str().as_bytes());
+        let alive = self.nodes_in(region).filter(|node| !node.state.is_lost());
+        let best =
+            alive.max_by_key(|node| (node.state == NodeState::Serving, mix(hash ^ mix(node.id.0))));
+        best.map(|node| node.id)
+    }
+
+    /// The region that gives out a room's seats: by rendezvous hashing among the serving regions.
+    #[must_use]
+    pub fn home_region(&self, room: &RoomName) -> Option<&Region> {
+        let hash = |text: &str| mix(fnv1a(text.as_bytes()));
+        let serving = self.regions.serving();
+        serving.max_by_key(|region| mix(hash(room.as_str()) ^ hash(region.as_str())))
+    }
+
     /// Nodes besides its home that keep a participant's checkpoints: its successor and, in a region of five
     /// serving nodes and more, the standby after that one. Whichever two of five nodes are lost or cut off, one of
-    /// the others can go on with a client's keys.
+    /// the others can go on with a client's keys. With several regions there is [`Self::remote_keeper`] too.
     pub fn keepers(&self, participant: &Participant) -> impl Iterator<Item = NodeId> {
         let first = self.successor(participant);
         let home = self.nodes.get(&participant.home);
@@ -101,7 +152,21 @@ impl State {
                     .filter(|node| Some(*node) != first)
                     .max_by_key(|node| (weight(&participant.sid, *node), *node))
             });
-        first.into_iter().chain(second)
+        let remote = self.remote_keeper(&participant.sid, participant.home);
+        first.into_iter().chain(second).chain(remote)
+    }
+
+    /// The keeper that outlives the region of a participant's home: by rendezvous hashing among the nodes of
+    /// the other serving regions. Without its checkpoints, messages in the client's SCTP stack would be lost.
+    #[must_use]
+    pub fn remote_keeper(&self, sid: &ParticipantSid, home: NodeId) -> Option<NodeId> {
+        let own = &self.node(home)?.region;
+        let regions = self.regions.serving().filter(|region| *region != own);
+        let nodes = regions.flat_map(|region| self.nodes_in(region));
+        let serving = nodes
+            .filter(|node| node.state == NodeState::Serving)
+            .map(|node| node.id);
+        serving.max_by_key(|node| (weight(sid, *node), *node))
     }
 
     /// Where a participant goes if its home is lost: to [`Self::taker`] if the home's address moves and

@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Epoch, Identity, NodeId, RoomName, RoomSid, TrackSid, UnixMillis, Version};
 use crate::map::Map;
 use crate::participant::Participant;
+use crate::region::{Stamp, Stamps};
 use crate::track::Track;
 
 /// Options of a room (`CreateRoomRequest`, `RoomConfiguration`).
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 pub struct RoomOptions {
     /// Milliseconds that a room nobody ever joined is kept.
     pub empty_timeout_ms: u64,
@@ -64,11 +65,15 @@ pub struct Room {
     /// Who publishes each track.
     pub publishers: Map<TrackSid, Identity>,
     /// Which node relays which track to which; a function of homes and subscriptions, kept up by
-    /// [`crate::placement`] as part of every change.
+    /// [`crate::placement`] as part of every change. Between regions the packets pass a gateway:
+    /// see [`crate::State::relays`].
     pub routes: Map<TrackSid, BTreeSet<Route>>,
     /// Highest epoch given out in the room. Starts at the revision that created the room, so that
     /// it is above every epoch of an earlier incarnation.
     pub epoch_max: Epoch,
+    /// See [`Room::stamps`]. Snapshots have it behind the state ([`crate::encoding`]).
+    #[serde(skip)]
+    pub(crate) written: Option<Arc<Stamps>>,
 }
 
 impl Default for RoomOptions {
@@ -134,7 +139,22 @@ impl Room {
             publishers: Map::new(),
             routes: Map::new(),
             epoch_max: Epoch(0),
+            written: None,
         }
+    }
+
+    /// When its options and its metadata were written.
+    #[must_use]
+    pub fn stamps(&self) -> Stamps {
+        let created = || Stamp {
+            created_at: self.created_at,
+            writes: BTreeMap::new(),
+        };
+        let written = self.written.as_deref().cloned();
+        written.unwrap_or_else(|| Stamps {
+            options: created(),
+            metadata: created(),
+        })
     }
 
     /// Publisher of a track and the track, announced or not.

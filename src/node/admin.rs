@@ -28,6 +28,7 @@ use self::gate::Gate;
 use self::proto::admin_server::AdminServer;
 use self::service::AdminService;
 use crate::control::takeovers::Takeovers;
+use crate::mesh::Mesh;
 use crate::tcp::Port;
 
 mod change;
@@ -37,6 +38,7 @@ mod gate;
 mod live;
 mod page;
 mod read;
+mod regions;
 mod service;
 mod stream;
 #[cfg(test)]
@@ -80,6 +82,8 @@ pub struct AdminContext {
     pub node: NodeId,
     /// The region's group.
     pub group: Group,
+    /// Links to other nodes.
+    pub mesh: Mesh,
     /// The media engines' counters.
     pub media: MediaStats,
     /// Who was taken over.

@@ -66,6 +66,11 @@ impl WriteBudget {
         wait
     }
 
+    /// Takes a change if it need not wait. Returns whether it was taken.
+    pub fn try_take(&mut self, now: Instant, bytes: usize) -> bool {
+        self.wait(now).is_zero() && self.take(now, bytes).is_zero()
+    }
+
     /// How long a change has to wait now.
     pub fn wait(&mut self, now: Instant) -> Duration {
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
@@ -81,6 +86,7 @@ impl WriteBudget {
 pub fn size(command: &Command) -> usize {
     match command {
         Command::Join(_)
+        | Command::Rejoin(_)
         | Command::Activate { .. }
         | Command::Leave { .. }
         | Command::Depart { .. }

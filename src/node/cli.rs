@@ -19,6 +19,7 @@ mod demo;
 mod dev;
 mod keys;
 mod node;
+mod region;
 mod token;
 
 /// A LiveKit-compatible media server that is a cluster.
@@ -43,6 +44,9 @@ enum Command {
     /// Takes a node out of service and back.
     #[command(subcommand)]
     Node(node::NodeCommand),
+    /// Lists regions, takes one out of service and back.
+    #[command(subcommand)]
+    Region(region::RegionCommand),
     /// Asks or tells a running cluster through one of its nodes.
     Admin(admin::AdminArgs),
     /// Prints a new API key with its secret, and a secret for a cluster.
@@ -172,6 +176,7 @@ pub fn run() -> anyhow::Result<()> {
         Command::Start(args) => start(&args),
         Command::Cluster(command) => cluster::run(command),
         Command::Node(command) => node::run(command),
+        Command::Region(command) => region::run(command),
         Command::Admin(args) => runtime()?.block_on(admin::run(args)),
         Command::GenerateKeys => keys::run(),
         Command::Token(command) => token::run(command),

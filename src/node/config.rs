@@ -18,11 +18,13 @@ pub(crate) mod access;
 pub mod keys;
 mod limit;
 pub mod reference;
+mod region;
 pub mod strict;
 mod value;
 
 use limit::NodeFile;
 pub use limit::{LimitConfig, Network, NodeLimits};
+pub use region::RegionConfig;
 pub use value::parse_duration;
 use value::{Period, PortRange};
 
@@ -181,6 +183,8 @@ pub struct Config {
     pub node_id: u64,
     /// Its region.
     pub region: String,
+    /// What other regions learn of that region, and how it judges them.
+    pub regions: RegionConfig,
     /// Its data.
     pub data_dir: PathBuf,
     /// HTTP port.
@@ -221,6 +225,8 @@ pub struct Config {
     pub cluster_advertise: Option<String>,
     /// Where others send media.
     pub relay_ip: Option<IpAddr>,
+    /// First port there.
+    pub relay_port: Option<u16>,
     /// Where clients reach this node.
     pub client_url: Option<String>,
     /// Shared secret.
@@ -336,6 +342,10 @@ struct Cluster {
     bind: Option<String>,
     advertise: Option<String>,
     relay_ip: Option<IpAddr>,
+    relay_port: Option<u16>,
+    region_url: Option<String>,
+    region_networks: Vec<ipnet::IpNet>,
+    region_failure_detection: Option<Period>,
     client_url: Option<String>,
     secret: Option<String>,
     secret_file: Option<PathBuf>,
@@ -496,6 +506,11 @@ impl Config {
                 1,
                 u64::MAX,
             )?,
+            regions: RegionConfig::new(
+                file.cluster.region_url,
+                file.cluster.region_networks,
+                file.cluster.region_failure_detection.map(|period| period.0),
+            )?,
             region: file
                 .cluster
                 .region
@@ -536,6 +551,7 @@ impl Config {
             cluster_bind: address("cluster.bind", file.cluster.bind.as_deref(), 7890, false)?,
             cluster_advertise: file.cluster.advertise,
             relay_ip: file.cluster.relay_ip,
+            relay_port: file.cluster.relay_port,
             client_url: file.cluster.client_url,
             secret,
             seeds: file.cluster.seeds,

@@ -147,12 +147,14 @@ impl Follower {
     }
 
     fn link(&self, state: &State) {
-        let nodes: BTreeMap<_, _> = state
-            .nodes
-            .values()
-            .map(|node| (node.id, node.cluster_address.clone()))
-            .collect();
-        self.mesh.set_nodes(&nodes);
+        let [nodes, remote]: [BTreeMap<_, _>; 2] =
+            [&state.nodes, &state.regions.nodes].map(|nodes| {
+                nodes
+                    .values()
+                    .map(|node| (node.id, node.cluster_address.clone()))
+                    .collect()
+            });
+        self.mesh.set_all_nodes(&nodes, &remote);
     }
 
     async fn send(&self, orders: Vec<ShardOrder>) {

@@ -8,10 +8,13 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use flotilla_model::command::Entry;
+use flotilla_model::encoding::decode_entry;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 const OWNER: &str = "node.json";
+const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
 
 /// Why a data folder cannot be used.
@@ -51,6 +54,18 @@ pub enum DataDirError {
         /// The configured one.
         wanted: u64,
     },
+    /// Another region's.
+    #[error(
+        "data folder {path} belongs to region `{found}`, the configuration says `{wanted}`: correct cluster.region"
+    )]
+    OtherRegion {
+        /// Folder.
+        path: PathBuf,
+        /// Its region.
+        found: String,
+        /// The configured one.
+        wanted: String,
+    },
     /// Damaged.
     #[error("{path} is damaged: {reason}; restore it from a backup")]
     Damaged {
@@ -69,6 +84,9 @@ struct Owner {
     /// Nodes to join at, given with `cluster join`.
     #[serde(default)]
     seeds: Vec<String>,
+    /// Known once the node is in a cluster.
+    #[serde(default)]
+    region: Option<String>,
 }
 
 /// A node's data folder.
@@ -95,6 +113,7 @@ impl DataDir {
                 cluster: cluster.to_owned(),
                 node,
                 seeds: Vec::new(),
+                region: None,
             },
             Err(source) => return Err(io_error(&file, source)),
         };
@@ -138,6 +157,57 @@ impl DataDir {
     pub fn set_seeds(&mut self, seeds: Vec<String>) -> Result<(), DataDirError> {
         self.owner.seeds = seeds;
         self.write_owner()
+    }
+
+    /// Refuses a region that is not the folder's.
+    ///
+    /// # Errors
+    /// [`DataDirError::OtherRegion`].
+    pub fn check_region(&self, region: &str) -> Result<(), DataDirError> {
+        match &self.owner.region {
+            Some(found) if found != region => Err(DataDirError::OtherRegion {
+                path: self.path.clone(),
+                found: found.clone(),
+                wanted: region.to_owned(),
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Remembers the node's region.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn set_region(&mut self, region: &str) -> Result<(), DataDirError> {
+        match self.owner.region.replace(region.to_owned()) {
+            Some(known) if known == region => Ok(()),
+            _ => self.write_owner(),
+        }
+    }
+
+    /// The log entry that tells a new region of the others, if this node founded one.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn introduction(&self) -> Result<Option<Entry>, DataDirError> {
+        let path = self.path.join(INTRODUCTION);
+        match fs::read(&path).map(|bytes| decode_entry(&bytes)) {
+            Ok(Ok(entry)) => Ok(Some(entry)),
+            Ok(Err(error)) => Err(DataDirError::Damaged {
+                path,
+                reason: error.to_string(),
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(io_error(&path, source)),
+        }
+    }
+
+    /// Keeps that entry for the node's first start.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn set_introduction(&self, entry: &[u8]) -> Result<(), DataDirError> {
+        self.write(INTRODUCTION, entry)
     }
 
     /// Where Raft keeps its data.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use flotilla_model::cluster::NodeState;
@@ -34,6 +34,7 @@ mod body;
 mod demo;
 mod inflate;
 mod metrics;
+mod regions;
 mod rtc;
 mod serve;
 mod target;
@@ -41,6 +42,7 @@ mod twirp;
 
 pub use body::{Bodies, discard};
 pub use metrics::router as metrics_router;
+pub use rtc::JoinLimit;
 pub use serve::serve;
 
 /// How long browsers may remember the answer to a preflight request.
@@ -69,6 +71,10 @@ pub struct Shared {
     pub mesh: Mesh,
     /// Who was taken over.
     pub takeovers: Takeovers,
+    /// Where clients reach this region.
+    pub region_url: String,
+    /// Limits new joins.
+    pub joins: JoinLimit,
     /// Numbers signal connections.
     pub connections: ConnectionIds,
     /// Reads requests' bodies.
@@ -87,7 +93,9 @@ impl Shared {
     fn is_open(&self) -> bool {
         let state = self.group.state();
         let own = state.nodes.get(&self.node);
-        self.open.load(Ordering::Relaxed) && own.is_none_or(|own| own.state == NodeState::Serving)
+        self.open.load(Ordering::Relaxed)
+            && !state.regions.is_closed()
+            && own.is_none_or(|own| own.state == NodeState::Serving)
     }
 }
 
@@ -103,6 +111,7 @@ pub fn router(shared: Arc<Shared>) -> Router {
     Router::new()
         .route("/", get(health))
         .merge(rtc::routes())
+        .merge(regions::routes())
         .merge(twirp::routes())
         .layer(cors)
         // Not for the pages of others: what it answers needs no token.
@@ -177,6 +186,18 @@ pub fn addresses(bind: &[IpAddr], port: u16) -> Vec<SocketAddr> {
         return vec![SocketAddr::from(([0, 0, 0, 0], port))];
     }
     bind.iter().map(|ip| SocketAddr::new(*ip, port)).collect()
+}
+
+/// The token of a request's `Authorization` header, with or without the scheme of RFC 6750 §2.1.
+fn bearer(headers: &HeaderMap) -> &str {
+    let value = headers
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok());
+    let value = value.unwrap_or_default();
+    match value.split_once(' ') {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token,
+        _ => value,
+    }
 }
 
 /// A plain text answer.

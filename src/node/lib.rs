@@ -1,4 +1,4 @@
-//! How it all runs: sockets, tasks, clocks and files around the three cores.
+//! How it all runs: sockets, tasks, clocks and files around the four cores.
 //!
 //! ```text
 //! client ═ http ─ session ─┬─ signal (core)
@@ -25,6 +25,7 @@ pub mod mesh;
 pub mod moving;
 pub mod peers;
 pub mod receipt;
+pub mod regions;
 pub mod run;
 pub mod secret;
 pub mod session;

@@ -53,7 +53,7 @@ pub use proto::frame::Body;
 /// Version of what nodes tell each other beside the log: the mesh's messages, what they seal for each
 /// other, relay packets. Rises with what a node of the version before could not pass over; that is then
 /// sent only to nodes that registered it ([`flotilla_model::cluster::Formats`]).
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 /// What this program does itself.
 const _: () = assert!(VERSION >= flotilla_raft::BOUND_CALLS_SINCE);
 /// The first version that carries other nodes' packets and connections.
@@ -74,6 +74,10 @@ pub fn software_version() -> String {
 /// Silence after which a node is unreachable, unless the configuration says otherwise.
 const BOUND: Duration = Duration::from_millis(500);
 
+/// The same for a node of another region. Only detours go by it, so pings can be rare.
+pub const REMOTE_BOUND: Duration = Duration::from_secs(2);
+/// Silence after which calls do not wait for a node: above two pings to another region.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// Bodies from all nodes waiting for the hub. When it is full, links wait: the senders keep.
 pub const INBOUND_MAX: usize = 8192;
 
@@ -129,6 +133,8 @@ struct Shared {
     /// Written by link tasks, read by failure detection and the admin API.
     health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
     signs: Signs,
+    /// Of nodes of other regions. Leases and verdicts do not see them.
+    remote_signs: Signs,
     bound: Duration,
 }
 
@@ -166,6 +172,7 @@ impl Mesh {
                 links: Mutex::default(),
                 health: Arc::default(),
                 signs: Signs::default(),
+                remote_signs: Signs::default(),
                 bound,
             }),
         }
@@ -224,19 +231,28 @@ impl Mesh {
     /// Makes the links fit: one to each of these nodes, at this address. Called whenever the log says something of
     /// nodes, so links that are down are tried at once: one of them may be back.
     pub fn set_nodes(&self, nodes: &BTreeMap<NodeId, String>) {
+        self.set_all_nodes(nodes, &BTreeMap::new());
+    }
+
+    /// The same with the nodes of other regions.
+    pub fn set_all_nodes(
+        &self,
+        nodes: &BTreeMap<NodeId, String>,
+        remote: &BTreeMap<NodeId, String>,
+    ) {
         let mut links = lock(&self.shared.links);
         links.retain(|node, link| {
-            let keep = nodes.get(node) == Some(&link.address);
+            let keep = nodes.get(node).or(remote.get(node)) == Some(&link.address);
             if !keep {
                 self.shared.channels.set_detour(&link.address, None);
                 lock(&self.shared.health).remove(node);
-                self.shared.signs.remove(*node);
+                self.signs_of(*node).remove(*node);
             }
             keep
         });
-        for (node, address) in nodes {
+        for (node, address) in nodes.iter().chain(remote) {
             if *node != self.shared.own.node && !links.contains_key(node) {
-                links.insert(*node, self.open(*node, address));
+                links.insert(*node, self.open(*node, address, remote.contains_key(node)));
             }
         }
         for link in links.values() {
@@ -244,7 +260,12 @@ impl Mesh {
         }
     }
 
-    fn open(&self, node: NodeId, address: &str) -> Link {
+    fn open(&self, node: NodeId, address: &str, is_remote: bool) -> Link {
+        let (signs, bound, calm_within) = if is_remote {
+            (self.remote_signs(), REMOTE_BOUND, UNREACHABLE_AFTER)
+        } else {
+            (self.signs(), self.shared.bound, link::HEARTBEAT)
+        };
         let (queue, waiting) = Queue::new();
         let hurry = Arc::new(Notify::new());
         lock(&self.shared.health).insert(
@@ -266,20 +287,21 @@ impl Mesh {
                 hurry.clone(),
                 link::Notes {
                     health: self.shared.health.clone(),
-                    signs: self.shared.signs.clone(),
+                    signs: signs.clone(),
+                    calm_within,
                     metrics: self.shared.metrics.clone(),
                 },
             )
             .run(),
         );
-        self.shared.signs.insert(node);
+        signs.insert(node);
         let pulse = pulse::PulseTask {
             own: self.shared.own.clone(),
             node,
             address: address.to_owned(),
             channels: self.shared.channels.clone(),
-            signs: self.shared.signs.clone(),
-            bound: self.shared.bound,
+            signs: signs.clone(),
+            bound,
         };
         let pulse = tokio::spawn(pulse.run());
         Link {
@@ -294,6 +316,49 @@ impl Mesh {
     #[must_use]
     pub fn signs(&self) -> &Signs {
         &self.shared.signs
+    }
+
+    /// The signs of life of the other regions' nodes.
+    #[must_use]
+    pub fn remote_signs(&self) -> &Signs {
+        &self.shared.remote_signs
+    }
+
+    fn signs_of(&self, node: NodeId) -> &Signs {
+        self.remote_signs()
+            .of(node)
+            .map_or(self.signs(), |_| self.remote_signs())
+    }
+
+    /// Whether a node's port is closed, or nothing of it has arrived lately by any way.
+    #[must_use]
+    pub fn is_unreachable(&self, node: NodeId) -> bool {
+        self.signs_of(node).of(node).is_some_and(|sign| {
+            let last = sign.last().max(sign.reached.unwrap_or(sign.since));
+            sign.refusals > 0 && sign.reached < sign.refused_at
+                || last.elapsed() > UNREACHABLE_AFTER.max(self.shared.bound)
+        })
+    }
+
+    /// The start of a node that answered last.
+    #[must_use]
+    pub fn boot_of(&self, node: NodeId) -> Option<BootId> {
+        let own = &self.shared.own;
+        (node == own.node)
+            .then_some(own.boot)
+            .or_else(|| self.signs_of(node).of(node)?.boot)
+    }
+
+    /// The cluster's id.
+    #[must_use]
+    pub fn cluster_id(&self) -> &str {
+        &self.shared.own.cluster_id
+    }
+
+    /// The connections to other nodes.
+    #[must_use]
+    pub fn channels(&self) -> &Channels {
+        &self.shared.channels
     }
 
     /// Asks `whom` what it finds about a start of `node`. `None` if it is not known or does not
@@ -311,7 +376,11 @@ impl Mesh {
             node: node.0,
             boot: boot.0,
             within_ms: millis(within),
-            bound_ms: millis(self.shared.bound),
+            bound_ms: millis(
+                self.remote_signs()
+                    .of(node)
+                    .map_or(self.shared.bound, |_| REMOTE_BOUND),
+            ),
         };
         pulse::inquire(&self.shared.channels, &address, request).await
     }

@@ -15,7 +15,7 @@ use anyhow::{Context as _, anyhow, bail};
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::Group;
-use flotilla_raft::{Channels, ChannelsConfig, Tls};
+use flotilla_raft::{Channels, ChannelsConfig, Lane, Tls};
 use flotilla_raft::{GroupConfig, GroupId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -26,6 +26,8 @@ use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::Mesh;
 use crate::mesh::enroll::{self};
+use crate::mesh::proto::FoundRequest;
+use crate::regions;
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
 
@@ -44,7 +46,7 @@ use api::Api;
 use clients::ClientRuntime;
 use media::Media;
 use member::Member;
-use membership::enroll_request;
+use membership::{enroll_request, pem, seeds_in_region};
 use ports::{Admission, Ports};
 use region::Region;
 
@@ -118,6 +120,7 @@ impl Node {
         clients.spawn(&mut tasks, receive(member.hub.clone(), arriving));
         let media = Media::start(&start, &member, ports.media)?;
         let region = Region::start(&start, &member, media, &mut tasks).await?;
+        region.follow_others(&start, &clients, &mut tasks).await;
         let api = Api {
             start: &start,
             region: &region,
@@ -217,6 +220,7 @@ async fn start_group(
     data: &DataDir,
     channels: &Channels,
 ) -> anyhow::Result<Group> {
+    data.check_region(&config.region)?;
     let cluster = &config.cluster;
     let settings = GroupConfig {
         id: GroupId::Region(config.region.as_str().into()),
@@ -255,7 +259,7 @@ pub async fn found(config: &Config) -> anyhow::Result<String> {
     let secret = secret(config)?;
     let channels = channels(config, &secret)?;
     let address = offline_address(config)?;
-    let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
+    let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
     let group = start_group(config, &address, &data, &channels).await?;
     let founded = group.bootstrap().await;
     if founded.is_ok() && data.certificate()?.is_none() {
@@ -264,24 +268,49 @@ pub async fn found(config: &Config) -> anyhow::Result<String> {
     let id = group.cluster_id().unwrap_or_default();
     group.shutdown().await;
     founded?;
+    data.set_region(&config.region)?;
     Ok(id)
 }
 
-/// `cluster join`: checks that this node fits the cluster and keeps what it needs to start.
+/// `cluster join`: checks that this node fits the cluster and keeps what it needs to start. The
+/// first node of a region founds it. Returns the cluster's id, and whether a region was founded.
 ///
 /// # Errors
 /// No seed answers, or the cluster refuses the node.
-pub async fn enlist(config: &Config, seeds: Vec<String>) -> anyhow::Result<String> {
+pub async fn enlist(config: &Config, seeds: Vec<String>) -> anyhow::Result<(String, bool)> {
     let secret = secret(config)?;
     let channels = channels(config, &secret)?;
     let address = offline_address(config)?;
     let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
     let request = enroll_request(config, &address);
     let enrolled = enroll::enroll(&channels, &secret, &seeds, &request).await?;
-    let pem = String::from_utf8(enrolled.certificate).context("the cluster's certificate")?;
-    data.set_certificate(&pem)?;
-    data.set_seeds(seeds)?;
-    Ok(enrolled.cluster_id)
+    let group = start_group(config, &address, &data, &channels).await?;
+    let founded = async {
+        let own = group.cluster_id().filter(|own| *own != enrolled.cluster_id);
+        if let Some(own) = own {
+            bail!("this data folder belongs to another cluster ({own}): use an empty cluster.data_dir");
+        }
+        let seeds = seeds_in_region(config, &group, &enrolled, seeds).await?;
+        data.set_certificate(&pem(&enrolled)?)?;
+        if let Some(seeds) = seeds {
+            data.set_seeds(seeds)?;
+            return Ok(false);
+        }
+        if group.is_initialized() {
+            bail!("this data folder has a log of region `{}` already: start the node, or use an empty cluster.data_dir", config.region);
+        }
+        let request = FoundRequest { cluster_id: enrolled.cluster_id.clone(), region: config.region.clone(), node: config.node_id, address };
+        let reply = regions::client(&channels, &enrolled.seed, Lane::Mesh)?.found(request).await;
+        let reply = reply.map_err(|status| anyhow!("{}: {}", enrolled.seed, status.message()))?;
+        data.set_introduction(&reply.get_ref().entry)?;
+        group.bootstrap_in(enrolled.cluster_id.clone()).await?;
+        Ok(true)
+    }
+    .await;
+    group.shutdown().await;
+    let founded = founded?;
+    data.set_region(&config.region)?;
+    Ok((enrolled.cluster_id, founded))
 }
 
 /// The cluster address that a node will have once it runs.

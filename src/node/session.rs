@@ -23,7 +23,7 @@ use flotilla_media::backlog::Share;
 use flotilla_media::command::{Command as EngineCommand, PeerId};
 use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::event::Event;
-use flotilla_model::id::{Epoch, RequestId, UnixMillis};
+use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::Change;
 use flotilla_raft::{Group, ProposeError};
@@ -48,6 +48,7 @@ use crate::hub::Hub;
 use crate::moving::Moving;
 use crate::peers::{self, SessionKey, Transports};
 use crate::receipt::{Pending, Receipt};
+use crate::regions::Remote;
 use crate::shard::{Order, ShardHandle, Shards};
 use crate::telemetry::{Metrics, protocol_label};
 
@@ -76,6 +77,8 @@ pub struct Sessions {
     pub config: Arc<SessionConfig>,
     /// The region's group.
     pub group: Group,
+    /// The other regions.
+    pub remote: Remote,
     /// Rooms' local sessions and data.
     pub hub: Hub,
     /// Media.
@@ -115,6 +118,10 @@ impl Sessions {
     ) -> Arc<Self> {
         Arc::new(Self {
             moving: Moving::default(),
+            remote: Remote {
+                group: group.clone(),
+                mesh: hub.mesh().clone(),
+            },
             config,
             group,
             hub,
@@ -140,17 +147,19 @@ impl Sessions {
         let single = connect.parameters.single_peer_connection;
         let protocol = connect.parameters.client.protocol;
         let started = Instant::now();
-        let session = Session::join(
-            started,
-            Joining {
-                config: self.config.clone(),
-                connect,
-                seed,
-                wall: UnixMillis(wall_clock_ms()),
-            },
-        );
-        self.hub
-            .register(session.room(), session.sid(), session.identity(), &inbox);
+        let former = self.register_rejoin(&connect, &inbox);
+        let is_registered = former.is_some();
+        let joining = Joining {
+            config: self.config.clone(),
+            connect,
+            seed,
+            wall: UnixMillis(wall_clock_ms()),
+        };
+        let session = Session::join_as(started, joining, former);
+        if !is_registered {
+            self.hub
+                .register(session.room(), session.sid(), session.identity(), &inbox);
+        }
         let mut task = self.task(session, single, inbox.clone());
         task.admission = Some(admission);
         task.spawn(outlet);
@@ -177,10 +186,8 @@ impl Sessions {
             .api_budget
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let may_write = budget.wait(now).is_zero();
-        if may_write {
-            budget.take(now, bytes);
-        } else {
+        let may_write = budget.try_take(now, bytes);
+        if !may_write {
             self.metrics
                 .writes_limited
                 .with_label_values(&["api"])
@@ -212,6 +219,7 @@ impl Sessions {
             proposal: None,
             claim: None,
             adopted: None,
+            former: Default::default(),
             transports: Transports::default(),
             kept_at: Kept::default(),
             let_go: None,
@@ -259,6 +267,8 @@ struct Task {
     claim: Option<Claim>,
     /// Epoch of a session that was taken over, until its first packet.
     adopted: Option<Epoch>,
+    /// Home and epoch that it was taken over from.
+    former: (NodeId, Epoch),
     /// Keys of its connections at its former home, until they are made here.
     transports: Transports,
     /// Which node has its checkpoints.
@@ -665,15 +675,23 @@ impl Task {
             return;
         }
         let is_unsettled = self.is_unsettled;
-        let metrics = self.node.metrics.clone();
+        let node = self.node.clone();
         self.proposal = Some(Box::pin(async move {
+            if let Command::Join(join) = &command
+                && let Err(full) = node.remote.reserve_seat(join).await
+            {
+                return (request, Err(CommitError::Rejected(full)));
+            }
             let proposed = if is_unsettled {
                 group.propose(request, command).await
             } else {
                 group.propose_unless_met(request, command).await
             };
             if matches!(proposed, Err(ProposeError::Overloaded)) {
-                metrics.writes_limited.with_label_values(&["node"]).inc();
+                node.metrics
+                    .writes_limited
+                    .with_label_values(&["node"])
+                    .inc();
             }
             let result = match proposed {
                 Ok(reply) => Ok(reply),

@@ -18,6 +18,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::config::Config;
 
 mod lines;
+mod regions;
 mod repeats;
 
 use lines::Lines;
@@ -225,6 +226,14 @@ pub struct Metrics {
     pub lease_lapses: IntCounter,
     /// Nodes that are reached by way of another one.
     pub links_round: IntGauge,
+    /// The same of other regions' nodes.
+    pub region_links_round: IntGauge,
+    /// Records of other regions that this node wrote into the log, as the leader.
+    pub region_records_imported: IntCounter,
+    /// Feeds of other regions that this node refused.
+    pub region_feeds_refused: IntCounter,
+    regions: Gauges,
+    island: IntGauge,
     /// Participants at home here without a session.
     pub orphans: IntGauge,
     /// Takeovers in the log, by cause.
@@ -414,6 +423,11 @@ impl Metrics {
                 "flotilla_links_round",
                 "Nodes that this node reaches by way of another one, because the link to them is cut",
             )?,
+            region_links_round: make.gauge("flotilla_region_links_round", "Nodes of other regions that this node reaches by way of another one")?,
+            region_records_imported: make.counter("flotilla_region_records_imported_total", "Records of other regions that this node wrote into the log")?,
+            region_feeds_refused: make.counter("flotilla_region_feeds_refused_total", "Feeds of other regions with a gap, an old revision or a wrong group")?,
+            regions: make.gauges("flotilla_region_state", "This node's view of each region", &["region", "what"])?,
+            island: make.gauge("flotilla_region_island", "1 while this region hears no other one")?,
             orphans: make.gauge(
                 "flotilla_orphans",
                 "Participants at home on this node whose client has not resumed yet",

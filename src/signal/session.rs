@@ -44,6 +44,7 @@ mod negotiate;
 mod offers;
 mod proposals;
 mod publish;
+mod rejoin;
 mod request;
 mod resume;
 mod subscribe;
@@ -62,6 +63,7 @@ use proposals::{Landed, Purpose};
 
 pub use adopt::{Adopting, Keepsake, may_adopt};
 pub use leave::RESUME_SETTLE;
+pub use rejoin::may_rejoin;
 pub use resume::refusal as resume_refusal;
 
 /// What a new session starts from.
@@ -280,9 +282,20 @@ impl Session {
     /// Starts to join: the proposal comes out of [`Self::poll`].
     #[must_use]
     pub fn join(now: Instant, joining: Joining) -> Self {
+        Self::join_as(now, joining, None)
+    }
+
+    /// As [`Self::join`]. With `former`, the join takes over that sid: see [`may_rejoin`].
+    #[must_use]
+    pub fn join_as(now: Instant, joining: Joining, former: Option<ParticipantSid>) -> Self {
+        let command = if former.is_some() {
+            Command::Rejoin
+        } else {
+            Command::Join
+        };
         let Connect { claims, parameters } = joining.connect;
         let mut ids = IdSource::new(joining.seed);
-        let sid = ids.participant();
+        let sid = former.unwrap_or_else(|| ids.participant());
         let identity = Identity(claims.identity().to_owned());
         let room = RoomName(
             claims
@@ -299,7 +312,7 @@ impl Session {
             claims,
             (now, joining.wall),
         );
-        let pending = Pending::propose(&mut core, parameters);
+        let pending = Pending::propose(&mut core, parameters, command);
         Self {
             core,
             phase: Phase::Joining(Box::new(pending)),
@@ -378,6 +391,7 @@ impl Session {
         let is_checked = matches!(
             command,
             Command::Join(_)
+                | Command::Rejoin(_)
                 | Command::Leave { .. }
                 | Command::Depart { .. }
                 | Command::Rehome { .. }
@@ -422,6 +436,7 @@ impl Session {
     #[must_use]
     pub fn is_resumable_by(&self, claims: &Claims, reconnect: &Reconnect) -> bool {
         matches!(self.phase, Phase::Live(_) | Phase::Adopting(_))
+            && !matches!(&self.phase, Phase::Live(live) if rejoin::is_replaced(claims, &live.me))
             && claims.identity() == self.core.identity.as_str()
             && claims.joinable_room(Some(self.core.room.as_str())).is_ok()
             && reconnect

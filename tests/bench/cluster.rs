@@ -20,6 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) enum Kind {
     /// Ours.
     Flotilla,
+    /// Another build of ours.
+    Before,
     /// etcd.
     Etcd,
 }
@@ -28,6 +30,7 @@ impl Kind {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Flotilla => "flotilla",
+            Self::Before => "before",
             Self::Etcd => "etcd",
         }
     }
@@ -51,7 +54,7 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    pub(crate) async fn start(kind: Kind, data: &Path) -> Result<Self> {
+    pub(crate) async fn start(kind: Kind, program: &Path, data: &Path) -> Result<Self> {
         let peers = free_addresses()?;
         let clients = free_addresses()?;
         let mut cluster = Self {
@@ -64,8 +67,10 @@ impl Cluster {
             let folder = data.join(format!("node-{id}"));
             std::fs::create_dir_all(&folder)?;
             let mut command = match kind {
-                Kind::Flotilla => ours(id, &peers, &clients[index], &folder)?,
-                Kind::Etcd => etcd(index, &peers, &clients[index], &folder),
+                Kind::Flotilla | Kind::Before => {
+                    ours(program, id, &peers, &clients[index], &folder)?
+                }
+                Kind::Etcd => etcd(program, index, &peers, &clients[index], &folder),
             };
             let child = command.stdin(Stdio::piped()).stdout(Stdio::null());
             let child = child.spawn();
@@ -111,9 +116,9 @@ fn free_addresses() -> Result<Vec<String>> {
     Ok(addresses?.iter().map(ToString::to_string).collect())
 }
 
-fn ours(id: u64, peers: &[String], client: &str, folder: &Path) -> Result<Command> {
+fn ours(program: &Path, id: u64, peers: &[String], client: &str, folder: &Path) -> Result<Command> {
     let index = usize::try_from(id - 1)?;
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = Command::new(program);
     command
         .args(["node", "--id", &id.to_string()])
         .args(["--cluster", &peers[index], "--client", client])
@@ -125,7 +130,7 @@ fn ours(id: u64, peers: &[String], client: &str, folder: &Path) -> Result<Comman
     Ok(command)
 }
 
-fn etcd(index: usize, peers: &[String], client: &str, folder: &Path) -> Command {
+fn etcd(program: &Path, index: usize, peers: &[String], client: &str, folder: &Path) -> Command {
     let name = |index: usize| format!("node-{index}");
     let members: Vec<String> = peers
         .iter()
@@ -134,7 +139,7 @@ fn etcd(index: usize, peers: &[String], client: &str, folder: &Path) -> Command 
         .collect();
     let peer = format!("http://{}", peers[index]);
     let client = format!("http://{client}");
-    let mut command = Command::new("etcd");
+    let mut command = Command::new(program);
     command
         .args(["--name", &name(index), "--log-level", "error"])
         .args(["--listen-peer-urls", &peer])

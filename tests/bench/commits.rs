@@ -48,6 +48,9 @@ struct Arguments {
     /// Folder for the data of all six processes; removed afterwards.
     #[arg(long)]
     data: Option<PathBuf>,
+    /// `bench-commits` of another build, as a third side.
+    #[arg(long)]
+    against: Option<PathBuf>,
     /// Measures only one side.
     #[arg(long, value_enum)]
     only: Option<Kind>,
@@ -91,10 +94,20 @@ async fn bench(arguments: &Arguments) -> Result<()> {
         None => tempfile::tempdir()?,
     };
     let mut sides = Vec::new();
-    for kind in [Kind::Flotilla, Kind::Etcd] {
+    let mut programs = vec![
+        (Kind::Flotilla, std::env::current_exe()?),
+        (Kind::Etcd, "etcd".into()),
+    ];
+    programs.extend(
+        arguments
+            .against
+            .clone()
+            .map(|program| (Kind::Before, program)),
+    );
+    for (kind, program) in programs {
         if arguments.only.is_none_or(|only| only == kind) {
             let path = folder.path().join(kind.name());
-            let cluster = Cluster::start(kind, &path).await;
+            let cluster = Cluster::start(kind, &program, &path).await;
             sides.push(cluster.with_context(|| format!("starting {}", kind.name()))?);
         }
     }
@@ -107,7 +120,11 @@ async fn bench(arguments: &Arguments) -> Result<()> {
         "writers", "side", "ops/s", "p50 µs", "p99 µs"
     );
     let mut rows = Vec::new();
-    let mut ratios = Vec::new();
+    let mut ratios: Vec<_> = sides
+        .iter()
+        .skip(1)
+        .map(|side| (side.kind, Vec::new()))
+        .collect();
     let round = Duration::from_secs(arguments.seconds);
     for &writers in &arguments.writers {
         let mut figures: Vec<Vec<Figures>> = vec![Vec::new(); sides.len()];
@@ -138,12 +155,12 @@ async fn bench(arguments: &Arguments) -> Result<()> {
                 "p99_us": figures.p99.as_micros() as u64,
             }));
         }
-        if let [ours, theirs] = &figures[..] {
-            ratios.push((writers, Ratios::of(ours, theirs)));
+        for ((_, ratios), theirs) in ratios.iter_mut().zip(figures.iter().skip(1)) {
+            ratios.push((writers, Ratios::of(&figures[0], theirs)));
         }
     }
-    if !ratios.is_empty() {
-        rows.extend(print_ratios(&ratios, arguments.rounds));
+    for (other, ratios) in ratios {
+        rows.extend(print_ratios(other, &ratios, arguments.rounds));
     }
     if let Some(path) = &arguments.json {
         std::fs::write(path, serde_json::to_vec_pretty(&rows)?)?;
@@ -153,8 +170,8 @@ async fn bench(arguments: &Arguments) -> Result<()> {
 
 /// Prints our figures divided by theirs, a line per number of writers, and returns them.
 #[expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
-fn print_ratios(ratios: &[(usize, Ratios)], rounds: usize) -> Vec<serde_json::Value> {
-    println!("\nours divided by etcd's, over {rounds} rounds");
+fn print_ratios(other: Kind, ratios: &[(usize, Ratios)], rounds: usize) -> Vec<serde_json::Value> {
+    println!("\nours divided by {}, over {rounds} rounds", other.name());
     println!("{:>8} {:>17} {:>17} {:>17}", "", "throughput", "p50", "p99");
     println!(
         "{:>8} {:>8} {:>8} {:>8} {:>8} {:>8} {:>8}",
@@ -170,6 +187,7 @@ fn print_ratios(ratios: &[(usize, Ratios)], rounds: usize) -> Vec<serde_json::Va
         rows.push(serde_json::json!({
             "writers": writers,
             "side": "ratio",
+            "to": other.name(),
             "throughput_min": throughput.min,
             "throughput_median": throughput.median,
             "p50_median": p50.median,

@@ -5,4 +5,5 @@ mod failover;
 mod floating;
 mod leader_loss;
 mod media;
+mod regions;
 mod shards;

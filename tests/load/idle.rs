@@ -6,8 +6,9 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 use testkit::cluster::{Cluster, Node, Place};
+use testkit::process::cpu_ns;
 
-use crate::lab::{cpu_ns, resident_bytes};
+use crate::lab::resident_bytes;
 use crate::network::{CLIENT_CORE, SERVER_CORE};
 use crate::sealing::Sealing;
 use crate::table::{Row, Table, Unit};

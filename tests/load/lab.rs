@@ -1,7 +1,6 @@
 //! The laboratory of `bench-forward`: starts a server and its clients, reads the server's CPU time
 //! while the clients measure, and prints what came of it.
 
-use std::collections::HashMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::path::PathBuf;
@@ -10,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
+use testkit::process::cpu_ns;
 use testkit::token::{KEY, SECRET};
 
 use crate::Arguments;
@@ -55,18 +55,6 @@ impl Drop for Server {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
-}
-
-/// CPU time of each thread of a process, nanoseconds.
-pub(crate) fn cpu_ns(process: u32) -> Result<HashMap<String, u64>> {
-    let mut threads = HashMap::new();
-    for task in fs::read_dir(format!("/proc/{process}/task"))? {
-        let task = task?;
-        let text = fs::read_to_string(task.path().join("schedstat"))?;
-        let ns = text.split(' ').next().context("schedstat")?.parse()?;
-        threads.insert(task.file_name().to_string_lossy().into_owned(), ns);
-    }
-    Ok(threads)
 }
 
 /// Resident memory of a process.

@@ -1,7 +1,6 @@
 //! The client side of `bench-forward`: one publisher, N subscribers, every packet counted.
 
 use std::collections::HashSet;
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -290,16 +289,7 @@ fn now_us() -> u64 {
 
 /// CPU time of this process so far, seconds.
 fn cpu() -> Result<f64> {
-    let mut ns = 0;
-    for task in fs::read_dir("/proc/self/task")? {
-        let text = fs::read_to_string(task?.path().join("schedstat"))?;
-        ns += text
-            .split(' ')
-            .next()
-            .context("schedstat")?
-            .parse::<u64>()?;
-    }
-    Ok(Duration::from_nanos(ns).as_secs_f64())
+    Ok(testkit::process::processor_time(std::process::id())?.as_secs_f64())
 }
 
 async fn reachable(url: &str) -> Result<()> {

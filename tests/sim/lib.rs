@@ -23,6 +23,7 @@ pub mod node;
 pub mod plan;
 pub mod planted;
 pub mod raft;
+pub mod regions;
 pub mod rng;
 pub mod run;
 pub mod sessions;

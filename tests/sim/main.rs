@@ -7,6 +7,7 @@ use clap::Parser;
 use sim::bug::Bug;
 use sim::plan::Plan;
 use sim::planted::{catch, hunt, plan_of};
+use sim::regions::{self, RegionBug};
 use sim::run::{Record, run, run_seeds, run_telling, shrink};
 
 /// Runs of simulated clusters.
@@ -18,6 +19,9 @@ struct Options {
     /// The first one.
     #[arg(long, default_value_t = 0)]
     from: u64,
+    /// Runs clusters of several regions, and then their planted bugs.
+    #[arg(long)]
+    regions: bool,
     /// Threads.
     #[arg(long, default_value_t = 2)]
     threads: u64,
@@ -48,6 +52,9 @@ struct Options {
 #[expect(clippy::print_stdout, reason = "a program for people")]
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
+    if options.regions {
+        return run_regions(&options);
+    }
     if let Some(path) = &options.plan {
         let plan: Plan = std::fs::read_to_string(path)?
             .parse()
@@ -189,6 +196,31 @@ fn hunt_bugs(folder: &Path, from: u64, seeds: u64) -> anyhow::Result<()> {
             }
             None => println!("{bug}: not caught by {seeds} seeds"),
         }
+    }
+    Ok(())
+}
+
+#[expect(clippy::print_stdout, reason = "a program for people")]
+fn run_regions(options: &Options) -> anyhow::Result<()> {
+    let seeds = options.from..options.from + options.seeds;
+    let (coverage, failed) = regions::run_seeds(seeds.clone(), usize::try_from(options.threads)?);
+    println!(
+        "seeds {seeds:?}: {} violations; met: {coverage:?}",
+        failed.len()
+    );
+    for (seed, violation) in &failed {
+        println!("seed {seed}: {violation}");
+    }
+    anyhow::ensure!(
+        failed.is_empty(),
+        "again: sim --regions --seeds 1 --from SEED"
+    );
+    println!("\n| planted bug | first seed | invariant |\n|---|---|---|");
+    for bug in RegionBug::ALL {
+        let (seed, violation) = bug
+            .catch(200)
+            .ok_or_else(|| anyhow::anyhow!("{bug:?} was not caught"))?;
+        println!("| {bug:?} | {seed} | {} |", violation.invariant);
     }
     Ok(())
 }

@@ -73,7 +73,7 @@ fn nobody_is_sent_by_who_does_not_hear_the_node_either() {
     assert!(detours.look(now, &cut_off).is_empty(), "asked once");
     assert!(detours.heard(now, NODE, &[]).is_empty());
     assert!(detours.look(now, &cut_off).is_empty(), "not at once again");
-    let steps = detours.look(now + ASK_AGAIN, &cut_off);
+    let steps = detours.look(now + (BOUND / ASKS_PER_BOUND), &cut_off);
     assert_eq!(steps, [Step::Ask(NODE, vec![VIA])]);
 }
 

@@ -149,8 +149,7 @@ impl Edit<'_> {
             self.unroute(track);
         }
         if self.room.participants.is_empty() {
-            let timeout = self.room.options.departure_timeout_ms;
-            self.set_close_at(Some(UnixMillis(self.at.0.saturating_add(timeout))));
+            self.close_after_departure();
         }
         let record = Arc::make_mut(&mut participant);
         record.state = ParticipantState::Disconnected;
@@ -239,6 +238,11 @@ impl Edit<'_> {
             (left_at, after.departure_timeout_ms)
         };
         self.set_close_at(Some(UnixMillis(since.saturating_add(timeout))));
+    }
+
+    /// The last participant has left.
+    pub(super) fn close_after_departure(&mut self) {
+        self.set_close_at(Some(self.at.after(self.room.options.departure_timeout_ms)));
     }
 
     fn set_close_at(&mut self, close_at: Option<UnixMillis>) {

@@ -27,6 +27,7 @@ impl State {
                     self.close_room(context, &room, LeaveReason::RoomClosed);
                     rooms += 1;
                 }
+                Due::Tombstone(subject) => self.end_tombstone(&subject),
                 Due::Revocation(room, identity) => self.end_revocation(&room, &identity),
             }
         }

@@ -2,15 +2,20 @@
 
 use std::sync::Arc;
 
+use super::participant::may_publish;
 use super::{Context, State};
 use crate::command::{Join, Outcome, Rejection, Reply};
-use crate::id::{Epoch, UnixMillis};
+use crate::id::{Epoch, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{
-    DataBlobs, LeaveReason, Participant, ParticipantState, Subscriptions, takes_place,
+    DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions, takes_place,
 };
 use crate::permission::SubscriptionPermission;
 use crate::room::Room;
+
+/// Clients ignore versions of a participant that they have passed. They may have seen versions of the
+/// former region that were never imported here.
+const VERSION_JUMP: u32 = 1 << 12;
 
 impl State {
     pub(super) fn join(
@@ -18,11 +23,7 @@ impl State {
         context: &mut Context<'_>,
         join: &Join,
     ) -> Result<Reply, Rejection> {
-        check_limits(join)?;
-        if self.is_revoked(&join.room, &join.identity, join.token_issued_at) {
-            return Err(Rejection::TokenRevoked);
-        }
-        self.check_home(join.home)?;
+        self.check_join(join)?;
         match (self.rooms.get(&join.room), &join.create) {
             (Some(room), _) => {
                 let present = room.participants.get(&join.identity);
@@ -40,13 +41,89 @@ impl State {
         Ok(self.admit(context, join))
     }
 
+    /// The new token decides name, metadata and permissions, as in any join.
+    pub(super) fn rejoin(
+        &mut self,
+        context: &mut Context<'_>,
+        join: &Join,
+    ) -> Result<Reply, Rejection> {
+        self.check_join(join)?;
+        let (room, before) = self.session(&join.room, &join.identity, &join.sid)?;
+        if !before.takes_place() {
+            check_place(room, join)?;
+        }
+        let rejoins = before.presence.rejoins.saturating_add(1);
+        limit::check(
+            "joins under one sid",
+            rejoins.into(),
+            limit::REJOINS_MAX.into(),
+        )?;
+        let before = Arc::clone(before);
+        let mut after = Participant {
+            state: before.state,
+            joined_at: before.joined_at,
+            version: before.version,
+            subscription_permission: before.subscription_permission.clone(),
+            tracks: before.tracks.clone(),
+            ..participant(join, context.at, before.epoch)
+        };
+        after
+            .tracks
+            .retain(|_, track| may_publish(&join.permission, track.source));
+        after.presence.rejoins = rejoins;
+        self.begin_term(context.at, &join.room, &mut after);
+        let mut edit = self.edit(&join.room, context.at);
+        edit.replace(&before, after);
+        edit.finish(context);
+        let (room, participant) = self.present(&join.room, &join.identity)?;
+        Ok(joined(room, participant))
+    }
+
+    /// Makes a record this region's own, in a term that wins over every copy of the former one.
+    pub(super) fn begin_term(
+        &self,
+        at: UnixMillis,
+        room: &RoomName,
+        participant: &mut Participant,
+    ) {
+        participant.epoch = participant.epoch.next_term(at);
+        // With a clock that is behind, the term may be one that another region has used and ended.
+        for _ in 0..limit::REGIONS_MAX {
+            if self.is_buried(room, participant, participant.epoch.term()) {
+                participant.epoch = participant.epoch.next_term(at);
+            }
+        }
+        participant.presence.imported_from = None;
+        participant.presence.awaits_client = false;
+        participant.version = participant.version.saturating_add(VERSION_JUMP);
+        let is_active = participant.state == ParticipantState::Active;
+        participant.activate_by = (!is_active).then(|| at.after(limit::ACTIVATION_MS));
+    }
+
+    fn check_join(&self, join: &Join) -> Result<(), Rejection> {
+        check_limits(join)?;
+        if self.is_revoked(&join.room, &join.identity, join.token_issued_at) {
+            return Err(Rejection::TokenRevoked);
+        }
+        self.check_home(join.home)
+    }
+
     fn admit(&mut self, context: &mut Context<'_>, join: &Join) -> Reply {
+        // Other regions tell the later join by its time.
+        let replaced = self
+            .regions
+            .own
+            .as_ref()
+            .and_then(|_| self.present(&join.room, &join.identity).ok());
+        let at = context
+            .at
+            .above(replaced.map(|(_, replaced)| replaced.joined_at));
         let mut edit = self.edit(&join.room, context.at);
         if edit.room.participants.contains_key(&join.identity) {
             edit.remove(&join.identity, LeaveReason::DuplicateIdentity);
         }
         let epoch = edit.new_epoch();
-        let participant = edit.add(participant(join, context.at, epoch));
+        let participant = edit.add(participant(join, at, epoch));
         edit.finish(context);
         let room = self.rooms.get(&join.room).expect("it was just changed");
         joined(room, &participant)
@@ -103,6 +180,7 @@ fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Participant {
         home: join.home,
         epoch,
         data_blobs: DataBlobs::new(),
+        presence: Presence::default(),
     }
 }
 

@@ -24,7 +24,7 @@ impl State {
         events.is_empty().then_some(reply)
     }
 
-    fn is_met(&self, command: &Command) -> bool {
+    pub(super) fn is_met(&self, command: &Command) -> bool {
         match command {
             Command::SetTrackMuted {
                 room,

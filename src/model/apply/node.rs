@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::region::id_in_use;
 use super::{Context, State, done};
 use crate::cluster::{LossCause, Node, NodeState, Stint};
 use crate::command::{Rehome, Rejection, Reply};
+use crate::encoding::REGIONS_SINCE;
 use crate::event::{Event, RoomEvent};
-use crate::id::{BootId, Identity, NodeId, RoomName, Version};
+use crate::id::{BootId, Epoch, Identity, NodeId, RoomName, Version};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant};
 
@@ -35,6 +37,9 @@ impl State {
         }
         limit::check("shards", node.relay_addresses.len(), limit::SHARDS_MAX)?;
         self.check_formats(node)?;
+        if let Some(other) = self.regions.nodes.get(&node.id) {
+            return Err(id_in_use(node.id, &other.region));
+        }
         let mut node = node.clone();
         let before = self.nodes.get(&node.id).cloned();
         match &before {
@@ -290,14 +295,35 @@ impl State {
         let single_room = holding.len() == 1;
         let mut version = Version(0);
         for (room, moves) in holding {
+            let moves = moves
+                .into_values()
+                .map(|rehome| (rehome, self.arrival(context, rehome)));
+            let moves: Vec<_> = moves.collect();
             let mut edit = self.edit(room, context.at);
-            for (identity, rehome) in moves {
-                edit.set_home(identity, rehome.home);
+            for (rehome, arrival) in moves {
+                match arrival {
+                    Some((before, after)) => edit.replace(&before, after),
+                    None => edit.set_home(&rehome.identity, rehome.home, false),
+                }
             }
             edit.route_everything();
             version = edit.finish(context);
         }
         Ok(done(if single_room { version } else { Version(0) }))
+    }
+
+    /// A participant that comes from another region: its record before the move and after it.
+    fn arrival(
+        &self,
+        context: &Context<'_>,
+        rehome: &Rehome,
+    ) -> Option<(Arc<Participant>, Participant)> {
+        let (_, before) = self.present(&rehome.room, &rehome.identity).ok()?;
+        before.presence.imported_from.as_ref()?;
+        let mut after = Participant::clone(before);
+        after.home = rehome.home;
+        self.begin_term(context.at, &rehome.room, &mut after);
+        Some((Arc::clone(before), after))
     }
 
     fn check_move(&self, rehome: &Rehome) -> Result<(), Rejection> {
@@ -326,10 +352,11 @@ impl State {
                 (room.name.clone(), moves.collect())
             })
             .collect();
+        let awaits_client = self.all_read(REGIONS_SINCE);
         for (room, moves) in moves.iter().filter(|(_, moves)| !moves.is_empty()) {
             let mut edit = self.edit(room, context.at);
             for (identity, to) in moves {
-                edit.set_home(identity, *to);
+                edit.set_home(identity, *to, awaits_client);
             }
             edit.route_everything();
             edit.finish(context);
@@ -359,14 +386,16 @@ impl State {
 impl super::edit::Edit<'_> {
     /// Gives a participant a new home, or a new epoch at the same one. The caller looks at the
     /// routes afterwards.
-    fn set_home(&mut self, identity: &Identity, home: NodeId) {
+    fn set_home(&mut self, identity: &Identity, home: NodeId, awaits_client: bool) {
         let epoch = self.new_epoch();
         let before = self.room.participants.get(identity).cloned();
         self.leave_home(&before.expect("the caller looked it up"));
         *self.room.homes.entry(home).or_default() += 1;
         let after = self.participant(identity, |participant| {
             participant.home = home;
-            participant.epoch = epoch;
+            // In a later term the participant's epoch is above the room's.
+            participant.epoch = epoch.max(Epoch(participant.epoch.0.saturating_add(1)));
+            participant.presence.awaits_client = awaits_client;
         });
         self.push(RoomEvent::ParticipantMoved(after));
     }

@@ -9,7 +9,7 @@ use crate::deadline::Due;
 use crate::event::RoomEvent;
 use crate::id::{Epoch, Identity, ParticipantSid, RoomName, TrackSid, UnixMillis, Version};
 use crate::limit;
-use crate::participant::{DataBlobs, LeaveReason, Participant, ParticipantState};
+use crate::participant::{LeaveReason, Participant, ParticipantState};
 use crate::permission::{Permission, Revocation};
 use crate::track::Source;
 
@@ -81,7 +81,8 @@ impl State {
             Err(rejection) => return Err(rejection),
         };
         if let Some(before) = leave.revoke_before {
-            self.revoke(room, identity, before, context.at);
+            let until = context.at.after(limit::REVOCATION_MS);
+            self.revoke(room, identity, Revocation { before, until });
         }
         Ok(done(version))
     }
@@ -172,20 +173,6 @@ impl State {
         Ok(participant_reply(edit.finish(context), &participant))
     }
 
-    /// Gives a participant of a decoded state its data blobs back; nothing if it is not there.
-    pub(crate) fn restore_data_blobs(
-        &mut self,
-        room: &RoomName,
-        identity: &Identity,
-        blobs: DataBlobs,
-    ) {
-        let room = self.rooms.get_mut(room).map(Arc::make_mut);
-        let keeper = room.and_then(|room| room.participants.get_mut(identity));
-        if let Some(keeper) = keeper {
-            Arc::make_mut(keeper).data_blobs = blobs;
-        }
-    }
-
     /// Forgets a revocation whose time has come.
     pub(super) fn end_revocation(&mut self, room: &RoomName, identity: &Identity) {
         let removed = self.revocations.remove(&(room.clone(), identity.clone()));
@@ -195,14 +182,14 @@ impl State {
         }
     }
 
-    fn revoke(&mut self, room: &RoomName, identity: &Identity, before: UnixMillis, at: UnixMillis) {
+    pub(super) fn revoke(&mut self, room: &RoomName, identity: &Identity, revocation: Revocation) {
+        let Revocation { before, until } = revocation;
         let key = (room.clone(), identity.clone());
         let earlier = self.revocations.get(&key).copied();
         if earlier.is_none() && self.revocations.len() >= limit::REVOCATIONS_MAX {
             self.end_first_revocation();
         }
         let before = earlier.map_or(before, |earlier| earlier.before.max(before));
-        let until = UnixMillis(at.0.saturating_add(limit::REVOCATION_MS));
         let due = Due::Revocation(room.clone(), identity.clone());
         self.deadlines
             .change(due, earlier.map(|earlier| earlier.until), Some(until));

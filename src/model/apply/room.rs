@@ -109,9 +109,14 @@ impl State {
             name.clone(),
             create.sid.clone(),
             create.options.clone(),
-            context.at,
+            context.at.above(self.deleted_up_to(name)),
         );
         room.metadata.clone_from(&create.metadata);
+        self.insert_room(context, room);
+    }
+
+    pub(super) fn insert_room(&mut self, context: &mut Context<'_>, mut room: Room) {
+        let name = room.name.clone();
         room.version = Version(1);
         room.epoch_max = Epoch(self.revision.0);
         self.deadlines
@@ -122,7 +127,7 @@ impl State {
             version: room.version,
             change: RoomEvent::Created(Arc::clone(&room)),
         });
-        let before = self.rooms.insert(name.clone(), room);
+        let before = self.rooms.insert(name, room);
         assert!(before.is_none(), "the caller saw that there is none");
     }
 

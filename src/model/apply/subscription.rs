@@ -117,7 +117,11 @@ fn check_size(permission: &SubscriptionPermission) -> Result<(), Rejection> {
 }
 
 /// Per subscriber: the tracks for which the answer changed, then that its subscriptions may have.
-fn permission_changes(room: &Room, before: &Participant, after: &Participant) -> Vec<RoomEvent> {
+pub(super) fn permission_changes(
+    room: &Room,
+    before: &Participant,
+    after: &Participant,
+) -> Vec<RoomEvent> {
     let mut changes = Vec::new();
     for subscriber in room.participants.values() {
         if subscriber.identity == after.identity {

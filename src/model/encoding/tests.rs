@@ -9,12 +9,14 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::apply::tests::{Replica, node, publish, track};
-use crate::cluster::{LossCause, NodeState, Stint};
+use crate::cluster::{LossCause, Node, NodeState, Stint};
 use crate::command::{Command, ParticipantUpdate, Rejection};
+use crate::export::{Key, Record};
 use crate::fixture::{create, join, join_of, leave};
-use crate::id::{Epoch, RequestId, UnixMillis};
+use crate::id::{Epoch, Region, RequestId, Revision, UnixMillis};
 use crate::participant::LeaveReason;
 use crate::permission::SubscriptionPermission;
+use crate::region::{Founding, Import, RegionCommand, RegionStatus, Report};
 use crate::room::RoomOptions;
 use crate::track::{Layer, Quality, Source, Track, TrackCodec};
 use crate::unit::Size;
@@ -224,6 +226,72 @@ fn commands_v6() -> Vec<Command> {
     ]
 }
 
+/// What version 7 added.
+fn commands_v7() -> Vec<Command> {
+    let (far, address) = (Region::from("far"), "far:7890".to_owned());
+    let far_node = Arc::new(Node {
+        region: far.clone(),
+        ..node(9, 90)
+    });
+    let import = Import {
+        region: far.clone(),
+        founding: Founding {
+            term: 1,
+            node: far_node.id,
+            address: address.clone(),
+        },
+        revision: Revision(5),
+        is_complete: true,
+        records: vec![Record::Node(Arc::clone(&far_node))],
+        withdrawn: vec![Key::Participant("hall".into(), "c".into())],
+    };
+    let report = Report {
+        url: "wss://here".to_owned(),
+        networks: vec!["192.0.2.0/24".to_owned()],
+        round_trips_ms: [(far.clone(), 80)].into(),
+        silent: [far.clone()].into(),
+    };
+    let about_regions = [
+        RegionCommand::Add {
+            region: far.clone(),
+            node: far_node.id,
+            address,
+        },
+        RegionCommand::Enter {
+            own: far.clone(),
+            records: Vec::new(),
+            nodes: vec![far_node],
+        },
+        RegionCommand::Import(import),
+        RegionCommand::Report(report),
+        RegionCommand::SetStatus {
+            region: far.clone(),
+            term: 1,
+            status: RegionStatus::Lost,
+        },
+        RegionCommand::Evict(far),
+        RegionCommand::ReserveSeat {
+            room: "hall".into(),
+            identity: "d".into(),
+            limit: 9,
+        },
+    ];
+    let mut commands = about_regions.map(Command::from).to_vec();
+    commands.extend([
+        Command::PutNode(node(1, 12)),
+        Command::Rejoin(Box::new(crate::fixture::join_of("hall", "a", 1))),
+        Command::SetRoomMetadata {
+            room: "hall".into(),
+            metadata: "stamped".to_owned(),
+        },
+        crate::fixture::join("gone", "e", 1),
+        Command::DeleteRoom {
+            room: "gone".into(),
+        },
+    ]);
+    commands
+}
+
 /// Entries that a version could write.
 fn entries_of(version: u8) -> Vec<Entry> {
     let later = [
@@ -232,6 +300,7 @@ fn entries_of(version: u8) -> Vec<Entry> {
         commands_v4,
         commands_v5,
         commands_v6,
+        commands_v7,
     ];
     let mut commands = commands_v1();
     commands.extend([Command::Expire, Command::Noop]);
@@ -362,20 +431,43 @@ fn reads_fixtures_of_version_5() {
 /// Version 6 has data blobs behind the state.
 #[test]
 fn reads_fixtures_of_version_6() {
-    let stored = fixture("entries-v6.bin", || join_entries(&entries()));
-    assert_eq!(split_entries(&stored), entries());
-    let snapshot = fixture("snapshot-v6.bin", || encode_snapshot(&state()));
+    let state = state_after(&entries_of(6));
+    let stored = fixture("entries-v6.bin", || join_entries(&entries_of(6)));
+    assert_eq!(split_entries(&stored), entries_of(6));
+    let snapshot = fixture("snapshot-v6.bin", || encode_snapshot(&state));
     assert_eq!(snapshot[0], 6, "a participant keeps data");
     let decoded = decode_snapshot(&snapshot).expect("a stored snapshot decodes");
-    assert_eq!(decoded, state());
+    assert_eq!(decoded, state);
     let hall = decoded.rooms.get(&RoomName::from("hall")).expect("exists");
     let keeper = hall.participants.get(&Identity::from("a")).expect("is in");
     assert_eq!(keeper.data_blobs.len(), 1);
 
+    assert_eq!(join_entries(&entries_of(6)), stored);
+    assert_eq!(encode_snapshot(&state), snapshot);
+}
+
+/// Version 7 has regions behind the data blobs, and the feed between regions.
+#[test]
+fn reads_fixtures_of_version_7() {
+    let state = state();
+    let stored = fixture("entries-v7.bin", || join_entries(&entries()));
+    assert_eq!(split_entries(&stored), entries());
+    let snapshot = fixture("snapshot-v7.bin", || encode_snapshot(&state));
+    assert_eq!(snapshot[0], 7);
+    assert_eq!(decode_snapshot(&snapshot).as_ref(), Ok(&state));
+    let export = state.export_since(&State::default()).expect("has regions");
+    let batch = fixture("batch-v7.bin", || encode_batch(&export));
+    assert_eq!(
+        decode_batch(&batch)
+            .map(|batch| encode_batch(&batch))
+            .as_ref(),
+        Ok(&batch)
+    );
     // The layout must not change under a version's name.
-    assert_eq!(VERSION, 6, "a new version needs fixtures of its own");
+    assert_eq!(VERSION, 7, "a new version needs fixtures of its own");
     assert_eq!(join_entries(&entries()), stored);
-    assert_eq!(encode_snapshot(&state()), snapshot);
+    assert_eq!(encode_snapshot(&state), snapshot);
+    assert_eq!(encode_batch(&export), batch);
 }
 
 #[test]
@@ -394,7 +486,7 @@ fn refuses_what_is_not_an_encoding() {
     let mut newer = snapshot.clone();
     newer[0] = VERSION + 1;
     let error = decode_snapshot(&newer).expect_err("is not known");
-    let text = "encoding version 7 is not known, this program reads up to 6";
+    let text = "encoding version 8 is not known, this program reads up to 7";
     assert_eq!(error.to_string(), text);
     for length in 1..snapshot.len() {
         let error = decode_snapshot(&snapshot[..length]).expect_err("is cut off");
@@ -429,6 +521,7 @@ proptest! {
             *version = VERSION;
         }
         let _ = decode_entry(&bytes);
+        let _ = decode_batch(&bytes);
         let _ = decode_snapshot(&bytes);
         let mut snapshot = encode_snapshot(&state());
         for (index, value) in flips {

@@ -14,6 +14,7 @@ use tracing::info;
 use super::read::log_id;
 use super::service::{AdminService, needed};
 use super::{error, proto};
+use crate::regions::Remote;
 
 /// Longest wait for a snapshot.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
@@ -229,9 +230,16 @@ impl AdminService {
         UnixMillis((seconds + 1) * 1000)
     }
 
-    async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
+    pub(super) fn remote(&self) -> Remote {
+        Remote {
+            group: self.context.group.clone(),
+            mesh: self.context.mesh.clone(),
+        }
+    }
+
+    pub(super) async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
         let request = RequestId(rand::random());
-        self.context.group.propose(request, command).await
+        Ok(self.remote().propose(request, command).await?.0)
     }
 }
 

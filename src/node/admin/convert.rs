@@ -191,6 +191,7 @@ pub(super) struct Counters<'a> {
 
 /// The routes of one track, with counters if given.
 pub(super) fn routes(
+    state: &State,
     room: &Room,
     sid: &TrackSid,
     counters: Option<&Counters<'_>>,
@@ -198,7 +199,13 @@ pub(super) fn routes(
     let Some((publisher, track)) = room.track(sid) else {
         return Vec::new();
     };
+    let region = |id| {
+        let node = state.regions.own.as_ref().and(state.node(id));
+        node.map(|node| node.region.to_string()).unwrap_or_default()
+    };
     let route = |route: &Route| proto::Route {
+        from_region: region(route.from),
+        to_region: region(route.to),
         room: room.name.to_string(),
         track: sid.to_string(),
         publisher: publisher.identity.to_string(),
@@ -209,12 +216,10 @@ pub(super) fn routes(
         room_version: room.version.0,
         live: counters.and_then(|counters| counters.live.route(counters.node, sid, route)),
     };
-    room.routes
-        .get(sid)
-        .into_iter()
-        .flatten()
-        .map(route)
-        .collect()
+    let mut relays: Vec<_> = state.relays(room, sid).iter().map(route).collect();
+    // Pages of routes go by the receiving node.
+    relays.sort_by_key(|route| route.to);
+    relays
 }
 
 /// An event as of the state right after its change; `None` if what it is about went in the same
@@ -222,7 +227,7 @@ pub(super) fn routes(
 pub(super) fn event(event: &Event, state: &State) -> Option<proto::Event> {
     let (room, version, what) = match event {
         Event::NodeChanged(id) => {
-            let what = What::NodeChanged(node(state.nodes.get(id)?, state));
+            let what = What::NodeChanged(node(state.node(*id)?, state));
             (String::new(), Version(0), what)
         }
         Event::NodeRemoved(id) => (String::new(), Version(0), What::NodeRemoved(id.0)),
@@ -232,7 +237,7 @@ pub(super) fn event(event: &Event, state: &State) -> Option<proto::Event> {
             change,
         } => {
             let room = state.rooms.get(name).map(|room| &**room);
-            (name.to_string(), *version, room_event(change, room)?)
+            (name.to_string(), *version, room_event(state, change, room)?)
         }
     };
     Some(proto::Event {
@@ -242,7 +247,7 @@ pub(super) fn event(event: &Event, state: &State) -> Option<proto::Event> {
     })
 }
 
-fn room_event(change: &RoomEvent, after: Option<&Room>) -> Option<What> {
+fn room_event(state: &State, change: &RoomEvent, after: Option<&Room>) -> Option<What> {
     Some(match change {
         RoomEvent::Created(created) => What::RoomCreated(room(created)),
         RoomEvent::Updated => What::RoomUpdated(room(after?)),
@@ -287,15 +292,15 @@ fn room_event(change: &RoomEvent, after: Option<&Room>) -> Option<What> {
             track: track.to_string(),
             allowed: *allowed,
         }),
-        RoomEvent::RoutesChanged => What::RoutesChanged(routes_after(after?)),
+        RoomEvent::RoutesChanged => What::RoutesChanged(routes_after(state, after?)),
     })
 }
 
-fn routes_after(room: &Room) -> proto::Routes {
-    let total: usize = room
+fn routes_after(state: &State, room: &Room) -> proto::Routes {
+    let total = room
         .routes
-        .values()
-        .map(std::collections::BTreeSet::len)
+        .keys()
+        .map(|sid| state.relays(room, sid).len())
         .sum();
     let mut told = proto::Routes {
         routes: Vec::new(),
@@ -305,7 +310,7 @@ fn routes_after(room: &Room) -> proto::Routes {
         told.routes = room
             .routes
             .keys()
-            .flat_map(|sid| routes(room, sid, None))
+            .flat_map(|sid| routes(state, room, sid, None))
             .collect();
     }
     told

@@ -21,8 +21,11 @@ fn of_rejection(rejection: &Rejection) -> Code {
         Rejection::RoomNotFound
         | Rejection::ParticipantNotFound
         | Rejection::TrackNotFound
+        | Rejection::RegionNotFound(_)
         | Rejection::NodeNotFound => Code::NotFound,
-        Rejection::StaleSession | Rejection::StaleEpoch => Code::FailedPrecondition,
+        Rejection::StaleSession | Rejection::StaleEpoch | Rejection::RegionRefused(_) => {
+            Code::FailedPrecondition
+        }
         Rejection::TrackExists => Code::AlreadyExists,
         Rejection::RoomFull | Rejection::LimitExceeded(_) => Code::ResourceExhausted,
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::PermissionDenied,

@@ -102,7 +102,7 @@ impl AdminService {
         let published = published.filter(|(_, track)| pager.is_after(&[track.sid.as_str()]));
         let (tracks, next_page_token) = pager.take(published.map(|(publisher, track)| {
             let mut shown = convert::track(publisher, track);
-            shown.routes = convert::routes(room, &track.sid, Some(&counters));
+            shown.routes = convert::routes(&applied.state, room, &track.sid, Some(&counters));
             (vec![track.sid.to_string()], shown)
         }));
         Ok(proto::ListTracksResponse {
@@ -149,7 +149,8 @@ impl AdminService {
         let counters = self.counters(&live);
         let entries = rooms.into_iter().flat_map(|room| {
             let tracks = room.routes.keys();
-            let tracks = tracks.flat_map(|sid| convert::routes(room, sid, Some(&counters)));
+            let tracks =
+                tracks.flat_map(|sid| convert::routes(&applied.state, room, sid, Some(&counters)));
             tracks.map(|route| {
                 // Numbers of equal length, so that they sort as texts.
                 let to = format!("{:020}", route.to);

@@ -166,6 +166,22 @@ impl Admin for AdminService {
             .map(Response::new)
     }
 
+    async fn list_regions(
+        &self,
+        request: Request<proto::ListRegionsRequest>,
+    ) -> Result<Response<proto::ListRegionsResponse>, Status> {
+        self.regions(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_region_status(
+        &self,
+        request: Request<proto::SetRegionStatusRequest>,
+    ) -> Result<Response<proto::SetRegionStatusResponse>, Status> {
+        self.set_status(&request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
     async fn drain_node(
         &self,
         request: Request<proto::DrainNodeRequest>,

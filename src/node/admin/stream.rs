@@ -208,7 +208,7 @@ fn snapshot(state: &State, room: Option<&RoomName>) -> VecDeque<proto::Snapshot>
     let mut parts = Parts::default();
     match room {
         None => {
-            for node in state.nodes.values() {
+            for node in state.all_nodes() {
                 let node = convert::node(node, state);
                 parts.part(node.encoded_len()).nodes.push(node);
             }
@@ -227,7 +227,7 @@ fn snapshot(state: &State, room: Option<&RoomName>) -> VecDeque<proto::Snapshot>
                 }
                 for (publisher, track) in room.tracks() {
                     let mut shown = convert::track(publisher, track);
-                    shown.routes = convert::routes(room, &track.sid, None);
+                    shown.routes = convert::routes(state, room, &track.sid, None);
                     parts.part(shown.encoded_len()).tracks.push(shown);
                 }
             }

@@ -27,6 +27,7 @@ use super::proto::admin_client::AdminClient;
 use super::{AdminAccess, AdminContext, AdminError, proto, serve};
 use crate::config::NodeLimits;
 use crate::control::takeovers::Takeovers;
+use crate::mesh::{Mesh, Own};
 use crate::tcp;
 use crate::telemetry::Metrics;
 
@@ -66,7 +67,15 @@ impl Port {
             metrics.clone(),
         );
         let takeovers = Takeovers::new(NodeId(1), metrics);
+        let own = Own {
+            node: NodeId(1),
+            boot: flotilla_model::id::BootId(1),
+            cluster_id: String::new(),
+            config_hash: [0; 32],
+        };
+        let metrics = crate::telemetry::Metrics::new(NodeId(1)).expect("no clash");
         let context = AdminContext {
+            mesh: Mesh::new(own, Channels::new(ChannelsConfig::new("secret")), metrics),
             node: NodeId(1),
             group: group.clone(),
             media: Arc::new(|| Box::pin(async { vec![stats()] })),

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use self::client::{Client, TlsFiles};
-use crate::admin::proto::{self, LogId};
+use crate::admin::proto::{self, LogId, RegionStatus};
 
 mod client;
 mod follow;
@@ -75,6 +75,8 @@ enum AdminCommand {
     Status,
     /// All nodes and what they serve.
     Nodes,
+    /// All regions with their status, lag and round trips.
+    Regions,
     /// All rooms.
     Rooms,
     /// One room with its participants, tracks and routes.
@@ -155,6 +157,21 @@ enum AdminCommand {
         /// Its number.
         node: u64,
     },
+    /// Takes a region out of service.
+    FailRegion {
+        /// Its name.
+        region: String,
+    },
+    /// Has a failed region take participants again.
+    ReturnRegion {
+        /// Its name.
+        region: String,
+    },
+    /// Removes a failed or lost region for good.
+    RemoveRegion {
+        /// Its name.
+        region: String,
+    },
     /// Closes a room; its participants leave.
     CloseRoom {
         /// Room.
@@ -217,6 +234,10 @@ async fn answer(
         AdminCommand::Nodes => {
             let nodes = client.nodes().await?;
             (json::nodes(&nodes), table::nodes(&nodes.nodes))
+        }
+        AdminCommand::Regions => {
+            let regions = client.regions().await?;
+            (json::regions(&regions), table::regions(&regions))
         }
         AdminCommand::Rooms => {
             let (rooms, position) = client.rooms().await?;
@@ -308,6 +329,15 @@ async fn change(
                 format!("Node {node} is removed.\n"),
             )
         }
+        AdminCommand::FailRegion { region } => {
+            set_status(client, &region, RegionStatus::Failed).await?
+        }
+        AdminCommand::ReturnRegion { region } => {
+            set_status(client, &region, RegionStatus::Serving).await?
+        }
+        AdminCommand::RemoveRegion { region } => {
+            set_status(client, &region, RegionStatus::Removed).await?
+        }
         AdminCommand::CloseRoom { room } => {
             let closed = client.close_room(&room).await?;
             let text = format!("Room {room} is closed.\n");
@@ -329,6 +359,7 @@ async fn change(
         }
         AdminCommand::Status
         | AdminCommand::Nodes
+        | AdminCommand::Regions
         | AdminCommand::Rooms
         | AdminCommand::Room { .. }
         | AdminCommand::Participants { .. }
@@ -338,6 +369,16 @@ async fn change(
         | AdminCommand::Hash { .. }
         | AdminCommand::Watch { .. } => unreachable!("reads are answered elsewhere"),
     })
+}
+
+async fn set_status(
+    client: &mut Client,
+    region: &str,
+    status: RegionStatus,
+) -> anyhow::Result<(serde_json::Value, String)> {
+    let set = client.set_region_status(region, status).await?;
+    let text = format!("Region {region} is {} now.\n", json::region_status(status));
+    Ok((json::done(set.position, None), text))
 }
 
 /// Writes to standard output. A reader that went away, as `head` does, ends the command quietly.

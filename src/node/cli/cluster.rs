@@ -12,7 +12,8 @@ use crate::telemetry;
 pub(super) enum ClusterCommand {
     /// Founds a cluster in this node's data folder; then `flotilla start` runs it.
     Init(ConfigArgs),
-    /// Makes this node fit to join the cluster of another node; then `flotilla start` joins.
+    /// Makes this node fit to join the cluster of another node; then `flotilla start` joins. The first
+    /// node of a new region founds that region.
     Join(JoinArgs),
     /// Shows who leads and who votes, asked of the node that the configuration describes.
     Status(StatusArgs),
@@ -116,7 +117,13 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
             if seeds.is_empty() {
                 bail!("whom to join? Give --peer HOST:PORT or set cluster.seeds");
             }
-            let id = runtime()?.block_on(crate::run::enlist(&config, seeds))?;
+            let (id, founded) = runtime()?.block_on(crate::run::enlist(&config, seeds))?;
+            if founded {
+                print(&format!(
+                    "Region `{}` is new: this node has founded it.\n",
+                    config.region
+                ));
+            }
             print(&format!(
                 "Node {} may join cluster `{}` ({id}).\nStart it with `flotilla start`.\n",
                 config.node_id, config.cluster.name,

@@ -1,9 +1,11 @@
 //! `flotilla demo`: three nodes on this machine, each a process of its own, behind one shared port and
-//! a load balancer with a port for each of them ([`front`]).
+//! a load balancer with a port for each of them ([`front`]). With `--regions`, each node is a region of its
+//! own, at a [`distance`] from the others.
 //!
 //! This process only watches: it writes a configuration per node, starts the children, prints one
 //! URL when all are up, starts a killed child again after a few seconds, and stops all with Ctrl-C.
 
+mod distance;
 mod front;
 
 use std::net::Ipv4Addr;
@@ -14,13 +16,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use serde_json::json;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::process::{Child, Command};
+use tokio::task::JoinSet;
 
 use super::dev::{DEV_KEY, DEV_SECRET, TemporaryFolder};
 use super::{print, runtime};
 
+/// Nodes of a demo with one region.
 const NODES: u16 = 3;
+const REGIONS: [&str; 5] = ["fra", "nyc", "sin", "syd", "gru"];
 /// Shards per demo node, and so UDP ports.
 const SHARDS: u16 = 1;
 /// How long a dead node stays dead, so that one can watch the others carry on.
@@ -39,9 +44,26 @@ pub(super) struct DemoArgs {
     /// Folder for the nodes' data; without it a temporary one that goes away at the end.
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
+    /// Regions, 80 ms apart and with one node each. A single region has three nodes.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=REGIONS.len() as i64))]
+    regions: u16,
     /// Log level of the nodes.
     #[arg(long, default_value = "warn")]
     log_level: String,
+}
+
+impl DemoArgs {
+    const fn has_regions(&self) -> bool {
+        self.regions > 1
+    }
+
+    const fn nodes(&self) -> u16 {
+        if self.has_regions() {
+            self.regions
+        } else {
+            NODES
+        }
+    }
 }
 
 pub(super) fn run(args: DemoArgs) -> anyhow::Result<()> {
@@ -68,10 +90,10 @@ async fn watch(args: DemoArgs) -> anyhow::Result<()> {
     };
     std::fs::create_dir_all(&folder)
         .with_context(|| format!("cannot create {}", folder.display()))?;
-    let ports = Ports::choose(args.port)?;
+    let ports = Ports::choose(&args)?;
     let secret = format!("{:032x}", rand::random::<u128>());
     let mut members = Vec::new();
-    for number in 1..=NODES {
+    for number in 1..=args.nodes() {
         let config = folder.join(format!("node-{number}.yaml"));
         let text = configuration(&args, &folder, &ports, number, &secret);
         std::fs::write(&config, serde_json::to_string_pretty(&text)?)
@@ -88,10 +110,24 @@ async fn watch(args: DemoArgs) -> anyhow::Result<()> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).await;
         fronts.push(listener.with_context(|| format!("port {port} was taken meanwhile"))?);
     }
+    let mut delays = JoinSet::new();
+    for (port, to) in ports.far_cluster.iter().zip(&ports.cluster) {
+        delays.spawn(distance::delay_tcp(
+            TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).await?,
+            *to,
+        ));
+    }
+    for (port, to) in ports.far_udp.iter().zip(&ports.udp) {
+        delays.spawn(distance::delay_udp(
+            UdpSocket::bind((Ipv4Addr::LOCALHOST, *port)).await?,
+            *to,
+        ));
+    }
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let result = tokio::select! {
         () = front::serve(fronts, ports.http.clone()) => Ok(()),
         result = keep_running(&mut members, &args, &ports) => result,
+        Some(ended) = delays.join_next() => ended?.context("the link between regions"),
         _ = terminate.recv() => Ok(()),
         _ = tokio::signal::ctrl_c() => Ok(()),
     };
@@ -104,21 +140,18 @@ async fn keep_running(
     args: &DemoArgs,
     ports: &Ports,
 ) -> anyhow::Result<()> {
-    let founder = &members[0];
-    // A folder of an earlier demo holds a cluster already; then this says so and nothing is lost.
-    let founding = own_binary()?
-        .args(["cluster", "init", "--config"])
-        .arg(&founder.config)
-        .stdin(Stdio::null())
-        .output()
-        .await
-        .context("starting `flotilla cluster init`")?;
-    let complaint = String::from_utf8_lossy(&founding.stderr).into_owned();
-    if !founding.status.success() && !complaint.contains("already") {
-        bail!("{}", complaint.trim());
-    }
-    for member in members.iter_mut() {
-        member.child = Some(start(member)?);
+    prepare(&members[0], "init").await?;
+    members[0].child = Some(start(&members[0])?);
+    for index in 1..members.len() {
+        if args.has_regions() {
+            // A region is added by one that runs.
+            while !front::is_up(ports.http[index - 1]).await {
+                look_after(&mut members[index - 1], false)?;
+                tokio::time::sleep(LOOK_INTERVAL).await;
+            }
+            prepare(&members[index], "join").await?;
+        }
+        members[index].child = Some(start(&members[index])?);
     }
     let begun = Instant::now();
     let mut announced = false;
@@ -132,14 +165,34 @@ async fn keep_running(
             for port in &ports.http {
                 up += u16::from(front::is_up(*port).await);
             }
-            if up == NODES {
+            if up == args.nodes() {
                 announced = true;
                 announce(args, ports);
             } else if begun.elapsed() > UP_MAX {
-                bail!("only {up} of {NODES} nodes came up within {UP_MAX:?}");
+                bail!(
+                    "only {up} of {} nodes came up within {UP_MAX:?}",
+                    args.nodes()
+                );
             }
         }
     }
+}
+
+/// Runs `flotilla cluster init` or `flotilla cluster join` for a node.
+async fn prepare(member: &Member, how: &str) -> anyhow::Result<()> {
+    let done = own_binary()?
+        .args(["cluster", how, "--config"])
+        .arg(&member.config)
+        .stdin(Stdio::null())
+        .output()
+        .await
+        .with_context(|| format!("starting `flotilla cluster {how}`"))?;
+    // A folder of an earlier demo holds a cluster already; then this says so and nothing is lost.
+    let complaint = String::from_utf8_lossy(&done.stderr).into_owned();
+    if !done.status.success() && !complaint.contains("already") {
+        bail!("{}", complaint.trim());
+    }
+    Ok(())
 }
 
 /// Notices the end of a child, and starts it again when its time has come.
@@ -214,16 +267,28 @@ fn terminate(process: u32) {
 }
 
 fn announce(args: &DemoArgs, ports: &Ports) {
+    let up = match args.regions {
+        1 => "Three nodes are up".to_owned(),
+        count => format!(
+            "{count} regions are up, with round trips of {:?}",
+            distance::ONE_WAY * 2
+        ),
+    };
     let mut text = format!(
-        "\nThree nodes are up. Open this in a browser, in two or more windows:\n\n    http://127.0.0.1:{port}/demo/\n\nSDKs connect to ws://127.0.0.1:{port} (key {DEV_KEY}, secret {DEV_SECRET}); with a choice of node:\n",
+        "\n{up}. Open this in a browser, in two or more windows:\n\n    http://127.0.0.1:{port}/demo/\n\nSDKs connect to ws://127.0.0.1:{port} (key {DEV_KEY}, secret {DEV_SECRET}); with a choice of node:\n",
         port = args.port,
     );
-    for index in 0..NODES {
+    for index in 0..args.nodes() {
         text.push_str(&format!(
-            "    node {}  ws://127.0.0.1:{}  admin 127.0.0.1:{}\n",
+            "    node {}  ws://127.0.0.1:{}  admin 127.0.0.1:{}  {}\n",
             index + 1,
             ports.front(index),
-            ports.admin(index)
+            ports.admin(index),
+            if args.has_regions() {
+                REGIONS[usize::from(index)]
+            } else {
+                ""
+            }
         ));
     }
     text.push_str("Kill one and watch: it comes back by itself. Ctrl-C ends all.\n");
@@ -238,10 +303,15 @@ struct Ports {
     cluster: Vec<u16>,
     admin: Vec<u16>,
     udp: Vec<u16>,
+    /// Where other regions reach `cluster` and `udp`, late.
+    far_cluster: Vec<u16>,
+    far_udp: Vec<u16>,
 }
 
 impl Ports {
-    fn choose(shared: u16) -> anyhow::Result<Self> {
+    fn choose(args: &DemoArgs) -> anyhow::Result<Self> {
+        let (shared, nodes) = (args.port, args.nodes());
+        let far = if args.has_regions() { nodes } else { 0 };
         std::net::TcpListener::bind(("127.0.0.1", shared)).with_context(|| {
             format!("port {shared} is in use: stop what listens there, or give another --port")
         })?;
@@ -259,11 +329,13 @@ impl Ports {
             Ok::<_, anyhow::Error>(taken)
         };
         Ok(Self {
-            front: take(NODES, is_tcp_free)?,
-            http: take(NODES, is_tcp_free)?,
-            cluster: take(NODES, is_tcp_free)?,
-            admin: take(NODES, is_tcp_free)?,
-            udp: take(NODES * SHARDS, is_udp_free)?,
+            front: take(nodes, is_tcp_free)?,
+            http: take(nodes, is_tcp_free)?,
+            cluster: take(nodes, is_tcp_free)?,
+            admin: take(nodes, is_tcp_free)?,
+            udp: take(nodes * SHARDS, is_udp_free)?,
+            far_cluster: take(far, is_tcp_free)?,
+            far_udp: take(far * SHARDS, is_udp_free)?,
         })
     }
 
@@ -297,7 +369,7 @@ fn configuration(
     } else {
         vec![format!("127.0.0.1:{}", ports.cluster[0])]
     };
-    json!({
+    let mut text = json!({
         "port": ports.http[index],
         "shared_port": args.port,
         "bind_addresses": ["127.0.0.1"],
@@ -325,5 +397,12 @@ fn configuration(
         },
         "admin": { "bind": format!("127.0.0.1:{}", ports.admin[index]) },
         "demo": { "enabled": true, "allow_kill": true },
-    })
+    });
+    if args.has_regions() {
+        let cluster = &mut text["cluster"];
+        cluster["region"] = json!(REGIONS[index]);
+        cluster["advertise"] = json!(format!("127.0.0.1:{}", ports.far_cluster[index]));
+        cluster["relay_port"] = json!(ports.far_udp[index * usize::from(SHARDS)]);
+    }
+    text
 }

@@ -380,6 +380,12 @@ pub const KEYS: &[Key] = &[
         "The same, in bytes.",
     ),
     node(
+        "limit.joins_per_second",
+        "number",
+        "0",
+        "New joins at a node, ten seconds' worth at once. More are refused with status 503. Resumes are not counted. 0: no limit.",
+    ),
+    node(
         "limit.api_changes_per_second",
         "number",
         "2000",
@@ -446,6 +452,24 @@ pub const KEYS: &[Key] = &[
         "Region of this node. Every node of a region belongs to the region's Raft group.",
     ),
     node(
+        "cluster.region_url",
+        "URL",
+        "`cluster.client_url` of the leader",
+        "Where clients reach this region, such as `wss://fra.rtc.example.org`. Give all its nodes the same.",
+    ),
+    list(node(
+        "cluster.region_networks",
+        "list of CIDR",
+        "[]",
+        "Networks of the clients for which this region is the nearest. Give all its nodes the same.",
+    )),
+    node(
+        "cluster.region_failure_detection",
+        "duration",
+        "5s",
+        "Time without a message after which this region reports another one as silent. At least 3s.",
+    ),
+    node(
         "cluster.data_dir",
         "path",
         "\"flotilla-data\"",
@@ -468,6 +492,12 @@ pub const KEYS: &[Key] = &[
         "IP address",
         "`rtc.node_ip` or the host's address",
         "Where the other nodes send media for this node.",
+    ),
+    node(
+        "cluster.relay_port",
+        "port",
+        "`rtc.udp_port`",
+        "First port at `cluster.relay_ip`, if a NAT between the nodes changes the ports.",
     ),
     node(
         "cluster.client_url",

@@ -82,6 +82,8 @@ pub struct NodeLimits {
     pub session_changes_per_second: u32,
     /// Bytes of changes of the log per second and session.
     pub session_change_bytes_per_second: u32,
+    /// New joins per second at this node.
+    pub joins_per_second: u32,
     /// Changes of the log per second by the server API of this node.
     pub api_changes_per_second: u32,
     /// Bytes of changes of the log per second by the server API of this node.
@@ -111,6 +113,7 @@ impl Default for NodeLimits {
             max_data_blobs_size: 64_000,
             session_changes_per_second: 50,
             session_change_bytes_per_second: 64 * 1024,
+            joins_per_second: 0,
             api_changes_per_second: 2000,
             api_change_bytes_per_second: 4 * 1024 * 1024,
             offers_per_second: 10,

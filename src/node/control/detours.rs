@@ -12,29 +12,29 @@ use flotilla_media::command::Command;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::Group;
 use flotilla_raft::beat::beat;
+use prometheus::IntGauge;
 use tokio::task::JoinSet;
 use tracing::info;
 
-use crate::mesh::{Looks, Mesh, VERSION_OF_DETOURS};
+use crate::mesh::{Looks, Mesh, Signs, VERSION_OF_DETOURS};
 use crate::shard::Shards;
-use crate::telemetry::Metrics;
 
-/// Keeps ways round bad links until the task is dropped. `bound`: silence that makes a node
+/// Keeps ways round bad links to the nodes of `signs`, until the task is dropped. `bound`: silence that makes a node
 /// unreachable.
 pub async fn watch(
     group: Group,
     mesh: Mesh,
     shards: Arc<Shards>,
-    metrics: Arc<Metrics>,
-    bound: Duration,
+    count: IntGauge,
+    (signs, bound): (Signs, Duration),
 ) {
     let mut detours = Detours::new(bound);
     let mut questions = JoinSet::new();
-    let mut look = Looks::new(mesh.signs(), bound);
+    let mut look = Looks::new(&signs, bound);
     let mut tell = beat(CONFIRM_INTERVAL);
     loop {
         let steps = tokio::select! {
-            _ = look.tick() => detours.look(Instant::now(), &peers(&group, &mesh)),
+            _ = look.tick() => detours.look(Instant::now(), &peers(&group, &mesh, &signs)),
             Some(answer) = questions.join_next() => match answer {
                 Ok(answer) => {
                     let (node, hearing): (NodeId, Vec<NodeId>) = answer;
@@ -50,7 +50,7 @@ pub async fn watch(
         for step in steps {
             match step {
                 Step::Ask(node, others) => {
-                    let Some(boot) = group.state().nodes.get(&node).map(|node| node.boot) else {
+                    let Some(boot) = group.state().node(node).map(|node| node.boot) else {
                         detours.heard(Instant::now(), node, &[]);
                         continue;
                     };
@@ -70,20 +70,18 @@ pub async fn watch(
                 }
             }
         }
-        metrics
-            .links_round
-            .set(i64::try_from(detours.ways().count()).unwrap_or(i64::MAX));
+        count.set(i64::try_from(detours.ways().count()).unwrap_or(i64::MAX));
     }
 }
 
-fn peers(group: &Group, mesh: &Mesh) -> BTreeMap<NodeId, Peer> {
+fn peers(group: &Group, mesh: &Mesh, signs: &Signs) -> BTreeMap<NodeId, Peer> {
     let (state, health, now) = (group.state(), mesh.health(), Instant::now());
-    let signs = mesh.signs().book();
+    let signs = signs.book();
     signs
         .all()
         .iter()
         .filter_map(|(node, sign)| {
-            let record = state.nodes.get(node)?;
+            let record = state.node(*node)?;
             let peer = Peer {
                 silence: signs.silence(sign, now),
                 is_gone: sign.is_gone(now),

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use flotilla_control::drain::Plan;
 use flotilla_model::command::{Command, Rehome};
+use flotilla_model::id::NodeId;
 use flotilla_raft::Group;
 use flotilla_raft::beat::next_beat;
 use tokio::sync::mpsc;
@@ -30,14 +31,19 @@ pub async fn watch(mut plan: Plan, group: Group, moves: mpsc::Sender<Vec<Rehome>
 
 /// Carries moves out. Clients that are connected are asked to resume, which takes them to another
 /// node while their media goes on here; who has no session here is moved in the log.
-pub async fn carry_out(group: Group, hub: Hub, mut moves: mpsc::Receiver<Vec<Rehome>>) {
+pub async fn carry_out(
+    node: NodeId,
+    group: Group,
+    hub: Hub,
+    mut moves: mpsc::Receiver<Vec<Rehome>>,
+) {
     while let Some(mut moves) = moves.recv().await {
         moves.retain(|rehome| {
             let session = hub.find(&rehome.room, &rehome.identity, Some(&rehome.sid));
             if let Some(session) = &session {
                 session.deliver(Message::Drain);
             }
-            session.is_none()
+            session.is_none() && rehome.home != node
         });
         if moves.is_empty() {
             continue;

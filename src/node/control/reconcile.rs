@@ -81,6 +81,10 @@ impl Reconciler {
         let mut rooms = BTreeSet::new();
         for event in events {
             match event {
+                // Gateways follow the nodes.
+                Event::NodeChanged(_) | Event::NodeRemoved(_) if state.regions.own.is_some() => {
+                    return self.everything(state);
+                }
                 Event::NodeChanged(_) | Event::NodeRemoved(_) => self.links(state, &mut orders),
                 Event::Room { room, change, .. } => match change {
                     RoomEvent::RoutesChanged
@@ -159,8 +163,7 @@ impl Reconciler {
     fn links(&mut self, state: &State, orders: &mut Vec<ShardOrder>) {
         for shard in 0..self.shards {
             let wanted: BTreeMap<_, _> = state
-                .nodes
-                .values()
+                .all_nodes()
                 .filter(|node| node.id != self.node)
                 .filter_map(|node| {
                     let address = *node.relay_addresses.get(shard)?;
@@ -252,8 +255,8 @@ impl Reconciler {
         let Some(room) = state.rooms.get(name) else {
             return wanted;
         };
-        for (sid, routes) in room.routes.iter() {
-            for route in routes {
+        for sid in room.routes.keys() {
+            for route in state.relays(room, sid).iter() {
                 if route.from == self.node {
                     wanted.outgoing.insert((sid.clone(), route.to));
                 } else if route.to == self.node

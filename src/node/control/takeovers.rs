@@ -57,7 +57,7 @@ impl Cause {
 
     /// What the records of the old home's node say about a move.
     fn of(before: &State, after: &State, from: NodeId, to: NodeId) -> Self {
-        let (Some(then), now) = (before.nodes.get(&from), after.nodes.get(&from)) else {
+        let (Some(then), now) = (before.node(from), after.node(from)) else {
             return Self::Moved;
         };
         match now.map(|now| (now.state, now.boot)) {

@@ -146,9 +146,8 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
     } else {
         "dev"
     };
-    let nodes: Vec<Value> = state
-        .nodes
-        .values()
+    let mut nodes: Vec<Value> = state
+        .all_nodes()
         .map(|node| {
             let participants: u32 = state
                 .rooms
@@ -159,9 +158,14 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
                 .members
                 .iter()
                 .any(|member| member.node == node.id && member.voter);
-            let role = if votes { "voter" } else { "learner" };
+            let role = match state.region(&node.region) {
+                Ok(region) => region.status.name(),
+                Err(_) if votes => "voter",
+                Err(_) => "learner",
+            };
             json!({
                 "id": node.id.0,
+                "region": state.regions.own.as_ref().map(|_| &node.region),
                 "client_url": node.client_url,
                 "role": role,
                 "alive": shared.mesh.is_alive(node.id, SILENT_MAX),
@@ -169,6 +173,8 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
             })
         })
         .collect();
+    // The page asks any node, and its rows should stay in place.
+    nodes.sort_by_key(|node| node["id"].as_u64());
     let takeovers = query.room.as_deref().map_or_else(Vec::new, |room| {
         let name = RoomName(room.to_owned());
         let present = state.rooms.get(&name);
@@ -195,9 +201,10 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
                 .collect();
             let routes: Vec<Value> = room
                 .routes
-                .iter()
-                .flat_map(|(track, routes)| {
-                    routes.iter().map(move |route| {
+                .keys()
+                .flat_map(|track| {
+                    let relays = state.relays(&room, track).into_owned();
+                    relays.into_iter().map(move |route| {
                         json!({ "track": track.0, "from": route.from.0, "to": route.to.0 })
                     })
                 })

@@ -3,8 +3,8 @@
 //! A join is decided before the WebSocket is accepted, so that a refusal is an HTTP status with a
 //! plain text reason, which is what LiveKit's clients act upon.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::{RawQuery, State};
@@ -19,6 +19,7 @@ use flotilla_signal::session::{Resuming, resume_refusal};
 
 use super::inflate::Compression;
 use super::{Shared, target, text};
+use crate::budget::{WriteBudget, WriteRate};
 use crate::clock::wall_clock_ms;
 use crate::session::connection::{SocketConfig, send_and_close};
 use crate::session::inbox::{Inbox, Message};
@@ -123,7 +124,9 @@ fn check(
         return Ok(connect);
     }
     if !shared.is_open() {
-        return Err(HttpError::unavailable("this node takes nobody now"));
+        return Err(HttpError::unavailable(
+            "this node or its region is out of service; connect to another node",
+        ));
     }
     let limit = shared.config.participants_max as usize;
     if limit > 0 && shared.sessions.hub.session_count() >= limit {
@@ -198,6 +201,32 @@ fn socket_config(shared: &Shared) -> SocketConfig {
     }
 }
 
+/// The rate of new joins. A region that returns gets its users back all at once: an early refusal makes
+/// them try again, where a queue would make all of them time out.
+pub struct JoinLimit(Mutex<WriteBudget>);
+
+impl JoinLimit {
+    /// `per_second` 0: no limit.
+    #[must_use]
+    pub fn new(per_second: u32) -> Self {
+        let rate = WriteRate {
+            changes: per_second,
+            bytes: 0,
+        };
+        Self(Mutex::new(WriteBudget::new(rate, Instant::now())))
+    }
+
+    fn take(&self) -> Result<(), HttpError> {
+        let mut budget = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if budget.try_take(Instant::now(), 0) {
+            return Ok(());
+        }
+        Err(HttpError::unavailable(
+            "too many joins on this node; try again",
+        ))
+    }
+}
+
 enum Admission {
     Joined(Inbox),
     Resumed(Inbox, Box<Resuming>),
@@ -227,6 +256,7 @@ async fn admit(
     let connect = check(shared, endpoint, query, headers)?;
     check_owner(shared, &connect).await?;
     let Some(reconnect) = &connect.parameters.reconnect else {
+        shared.joins.take()?;
         let accepted = shared.sessions.join(connect).await?;
         return Ok(Admission::Joined(accepted.inbox));
     };

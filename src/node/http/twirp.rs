@@ -19,8 +19,8 @@ use flotilla_signal::token::{self, Claims};
 use rand::RngCore as _;
 use sha2::{Digest as _, Sha256};
 
-use super::Shared;
 use super::body::{BodyError, discard};
+use super::{Shared, bearer};
 use crate::clock::wall_clock_ms;
 use crate::receipt::Pending;
 use crate::session::new_request;
@@ -29,6 +29,8 @@ use crate::telemetry::{known_label, status_label};
 const SERVICE: &str = "livekit.RoomService";
 /// Header by which LiveKit's server SDKs name all attempts of one call.
 const REQUEST_ID: &str = "x-livekit-request-id";
+/// Header by which a caller asks that its change survives the loss of a region.
+const DURABILITY: &str = "x-flotilla-durability";
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
     Router::new()
@@ -125,11 +127,12 @@ async fn answer(
                 let text = "too many changes by the server API on this node; try again later";
                 return Err(ApiError::new(Code::ResourceExhausted, text));
             }
-            let mut result = propose(shared, id, command).await;
+            let needs_copy = needs_copy(shared, headers)?;
+            let mut result = propose(shared, id, command, needs_copy).await;
             if let Some(after) = after.filter(|_| !is_unavailable(&result)) {
                 #[cfg(feature = "planted-bugs")]
                 let after = without_revocation(after);
-                let after = propose(shared, second(id), after).await;
+                let after = propose(shared, second(id), after, needs_copy).await;
                 // The caller is to ask again until both are done.
                 if is_unavailable(&after) {
                     result = after;
@@ -162,7 +165,7 @@ fn admit(
     let format =
         Format::of(header(header::CONTENT_TYPE)).map_err(|error| error.with_route(route))?;
     let now = UnixMillis(wall_clock_ms());
-    let claims = claims(shared, header(header::AUTHORIZATION), now)?;
+    let claims = token::verify(bearer(headers), &shared.sessions.config.keys, now)?;
     Ok((format, claims))
 }
 
@@ -175,14 +178,6 @@ fn without_revocation(mut command: Command) -> Command {
         *revoke_before = None;
     }
     command
-}
-
-fn claims(shared: &Shared, authorization: &str, now: UnixMillis) -> Result<Claims, ApiError> {
-    let token = match authorization.split_once(' ') {
-        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token,
-        _ => authorization,
-    };
-    Ok(token::verify(token, &shared.sessions.config.keys, now)?)
 }
 
 /// Id in the log of a call that its caller may repeat, at any node: the log applies an id once, and answers
@@ -199,6 +194,21 @@ fn request_id(headers: &HeaderMap, claims: &Claims, method: &str) -> Option<Requ
     Some(RequestId(u128::from_be_bytes(*id)))
 }
 
+/// Whether the caller wants an error unless two regions have its change.
+fn needs_copy(shared: &Shared, headers: &HeaderMap) -> Result<bool, ApiError> {
+    let refuse = |code, why| Err(ApiError::new(code, format!("{DURABILITY}: {why}")));
+    match headers.get(DURABILITY) {
+        None => Ok(false),
+        Some(value) if value != "two-regions" => {
+            refuse(Code::InvalidArgument, "the only value is two-regions")
+        }
+        Some(_) if shared.group.state().regions.own.is_none() => {
+            refuse(Code::FailedPrecondition, "this cluster has only one region")
+        }
+        Some(_) => Ok(true),
+    }
+}
+
 /// Id of a call's second change.
 const fn second(request: RequestId) -> RequestId {
     RequestId(request.0 ^ 1)
@@ -210,6 +220,7 @@ fn is_unavailable(result: &Result<Reply, CommitError>) -> bool {
 
 /// The state, up to date.
 async fn read(shared: &Shared) -> Result<Arc<flotilla_model::State>, ApiError> {
+    shared.sessions.remote.catch_up().await;
     let state = shared.group.read().await;
     state.map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
 }
@@ -218,9 +229,13 @@ async fn propose(
     shared: &Shared,
     request: RequestId,
     command: Command,
+    needs_copy: bool,
 ) -> Result<Reply, CommitError> {
-    match shared.group.propose(request, command).await {
-        Ok(reply) => Ok(reply),
+    match shared.sessions.remote.propose(request, command).await {
+        Ok((_, false)) if needs_copy => Err(CommitError::Unavailable(
+            "the change is made, but no second region has confirmed it".to_owned(),
+        )),
+        Ok((reply, _)) => Ok(reply),
         Err(ProposeError::Rejected(rejection)) => Err(CommitError::Rejected(rejection)),
         Err(other) => Err(CommitError::Unavailable(other.to_string())),
     }

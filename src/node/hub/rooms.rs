@@ -24,10 +24,13 @@ use crate::session::handover::Checkpoints;
 use crate::session::inbox::{Inbox, Message};
 
 mod ahead;
+mod convert;
 mod pace;
 mod replay;
 
 use ahead::{Ahead, Waiting};
+use convert::from_proto;
+pub(super) use convert::to_proto;
 use pace::{PausedBy, RemoteSender};
 use replay::{Origin, boot_of};
 
@@ -50,7 +53,14 @@ pub struct Outgoing {
 
 impl Outgoing {
     /// For a node as the state has it.
-    fn new(state: &State, to: NodeId, body: Body, reliable: bool) -> Self {
+    fn new(state: &State, to: NodeId, mut body: Body, reliable: bool) -> Self {
+        // Another region does not import every revision.
+        if state.regions.nodes.contains_key(&to)
+            && let Body::Data(proto::Data { revision, .. })
+            | Body::Wanted(proto::Wanted { revision, .. }) = &mut body
+        {
+            *revision = state.regions.changed.0;
+        }
         Self {
             to,
             boot: boot_of(state, to),
@@ -433,9 +443,14 @@ impl Rooms {
                 let former = before
                     .rooms
                     .get(name)
-                    .and_then(|room| room.participants.get(&participant.identity))
-                    .map_or(participant.home, |before| before.home);
-                self.replay_moved(now, name, participant, former);
+                    .and_then(|room| room.participants.get(&participant.identity));
+                let former = former.unwrap_or(participant);
+                if former.presence.rejoins < participant.presence.rejoins {
+                    // A new client cannot tell which messages the former one had.
+                    self.replay(now, name, participant);
+                } else {
+                    self.replay_moved(now, name, participant, former.home);
+                }
             }
             RoomEvent::TrackPublished { publisher, track } if publisher.home == self.node => {
                 self.tracks.insert(track.sid.clone(), name.clone());
@@ -508,24 +523,32 @@ impl Rooms {
             self.begin_again(name, &before);
         }
         self.replay_missed(now, &before);
-        for node in before.nodes.keys() {
-            self.replay_forgotten(now, *node, &before);
+        for node in before.all_nodes() {
+            self.replay_forgotten(now, node.id, &before);
         }
         self.catch_up(now);
     }
 
     /// Takes something when this node has the state in view of which it was sent.
     fn wait(&mut self, now: Instant, from: NodeId, waiting: Waiting) {
-        self.ahead.entry(from).or_default().push(waiting);
+        self.ahead.entry(from).or_default().push(now, waiting);
         self.catch_up(now);
     }
 
     /// Takes what has waited for this state.
     fn catch_up(&mut self, now: Instant) {
-        let revision = self.revision.0;
         let nodes: Vec<NodeId> = self.ahead.keys().copied().collect();
         for from in nodes {
-            while let Some(due) = self.ahead.get_mut(&from).and_then(|a| a.pop(revision)) {
+            let (revision, now_if_remote) = if self.is_remote(from) {
+                (self.imported_of(from), Some(now))
+            } else {
+                (self.revision, None)
+            };
+            while let Some(due) = self
+                .ahead
+                .get_mut(&from)
+                .and_then(|a| a.pop(revision.0, now_if_remote))
+            {
                 match due {
                     Waiting::Data(data) => self.take_data(now, from, data),
                     Waiting::Wanted(wanted) => self.answer(now, from, &wanted),
@@ -535,7 +558,23 @@ impl Rooms {
         self.ahead.retain(|_, ahead| !ahead.is_empty());
     }
 
+    fn is_remote(&self, node: NodeId) -> bool {
+        self.state.regions.own.is_some() && !self.state.nodes.contains_key(&node)
+    }
+
+    /// Revision of a remote node's region whose events the sessions here have got.
+    fn imported_of(&self, node: NodeId) -> Revision {
+        let node = self
+            .state
+            .node(node)
+            .filter(|_| self.revision == self.state.revision);
+        node.map_or(Revision(0), |node| {
+            self.state.regions.imported(&node.region)
+        })
+    }
+
     fn take_data(&mut self, now: Instant, from: NodeId, data: proto::Data) {
+        let is_remote = self.is_remote(from);
         let origin = self.origin(from);
         let name = RoomName(data.room.clone());
         // Whoever is at home here and has not come yet may have to go on elsewhere: what is meant for them is kept.
@@ -555,6 +594,7 @@ impl Rooms {
         let sent_at = match data.revision {
             // A node of the version before does not say.
             0 => self.revision,
+            _ if is_remote => self.revision,
             revision => Revision(revision),
         };
         let Some(message) = from_proto(data) else {
@@ -605,7 +645,7 @@ impl Rooms {
         let elsewhere = nodes_for(&self.state, name, self.node, |participant| {
             message.is_for(&participant.identity)
         });
-        let keeper = if elsewhere.is_empty() {
+        let keeper = if elsewhere.iter().all(|node| self.is_remote(*node)) {
             self.keeper(name, &message)
         } else {
             None
@@ -650,6 +690,7 @@ impl Rooms {
 
     /// Forgets what has been kept for long enough. To be called every few seconds.
     pub fn forget_old(&mut self, now: Instant) {
+        self.catch_up(now);
         for local in self.rooms.values_mut() {
             local.forget_old(now);
         }
@@ -827,54 +868,4 @@ fn deliver_levels(local: &LocalRoom, levels: Arc<[(TrackSid, f32)]>) {
     for session in local.sessions.values().filter(|session| session.joined) {
         session.inbox.offer(Message::Speakers(levels.clone()));
     }
-}
-
-pub(super) fn to_proto(
-    now: Instant,
-    room: &RoomName,
-    sent: &Sent,
-    only: Option<&ParticipantSid>,
-    revision: Revision,
-) -> proto::Data {
-    let message = &sent.message;
-    let age = now.saturating_duration_since(sent.at);
-    proto::Data {
-        room: room.0.clone(),
-        channel: match message.channel {
-            Channel::Reliable => 0,
-            Channel::Lossy => 1,
-            Channel::DataTrack => 2,
-        },
-        from: message.from.0.clone(),
-        from_identity: message.from_identity.0.clone(),
-        destinations: message
-            .destinations
-            .iter()
-            .map(|identity| identity.0.clone())
-            .collect(),
-        sequence: message.sequence,
-        content: message.content,
-        payload: message.payload.clone(),
-        only: only.map(|sid| sid.0.clone()).unwrap_or_default(),
-        revision: revision.0,
-        age_ms: u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
-        log_time: sent.log_time.0,
-    }
-}
-
-fn from_proto(data: proto::Data) -> Option<DataOut> {
-    Some(DataOut {
-        from: ParticipantSid(data.from),
-        from_identity: Identity(data.from_identity),
-        channel: match data.channel {
-            0 => Channel::Reliable,
-            1 => Channel::Lossy,
-            2 => Channel::DataTrack,
-            _ => return None,
-        },
-        destinations: data.destinations.into_iter().map(Identity).collect(),
-        sequence: data.sequence,
-        content: data.content,
-        payload: data.payload,
-    })
 }

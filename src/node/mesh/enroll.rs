@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_model::State;
 use flotilla_model::cluster::Formats;
-use flotilla_model::id::{BootId, NodeId};
+use flotilla_model::id::{BootId, NodeId, Region};
 use flotilla_raft::{Channels, Lane};
 use thiserror::Error;
 
@@ -56,6 +56,16 @@ pub enum Refusal {
         /// Who has it.
         address: String,
     },
+    /// The number belongs to another region.
+    #[error(
+        "node id {node} is in use in region {region}: give this node another cluster.node_id, or correct cluster.region"
+    )]
+    OtherRegion {
+        /// Number.
+        node: NodeId,
+        /// Its region.
+        region: Region,
+    },
     /// Clocks differ.
     #[error(
         "your clock is {seconds:.1} s {direction} this node's: set it right (NTP) and start again"
@@ -92,6 +102,8 @@ pub struct Doorkeeper {
     pub boot: BootId,
     /// Where it is reached.
     pub address: String,
+    /// Its region.
+    pub region: Region,
     /// Name of the cluster.
     pub cluster: String,
     /// Its id.
@@ -134,16 +146,34 @@ impl Doorkeeper {
         }
         let state = (self.state)();
         check_formats(&request.version, &state)?;
+        let region = match request.region.as_str() {
+            "" => self.region.clone(),
+            named => named.into(),
+        };
+        let node = NodeId(request.node);
+        if let Some(known) = state.node(node).filter(|known| known.region != region) {
+            return Err(Refusal::OtherRegion {
+                node,
+                region: known.region.clone(),
+            });
+        }
         self.check_number(&request, &state)?;
+        let mut members: Vec<_> = state
+            .nodes_in(&region)
+            .map(|node| node.cluster_address.clone())
+            .collect();
+        if let Ok(record) = state.region(&region)
+            && members.is_empty()
+            && record.founding.node != node
+        {
+            members.push(record.founding.address.clone());
+        }
         Ok(EnrollReply {
             cluster_id: self.cluster_id.clone(),
             sealed_certificate: self.sealed_certificate.clone().into(),
             wall_clock_ms: now,
-            members: state
-                .nodes
-                .values()
-                .map(|node| node.cluster_address.clone())
-                .collect(),
+            members,
+            region: self.region.to_string(),
         })
     }
 
@@ -156,7 +186,7 @@ impl Doorkeeper {
             });
         }
         // A number belongs to the address that has it while somebody answers there.
-        if let Some(known) = state.nodes.get(&node)
+        if let Some(known) = state.node(node)
             && known.cluster_address != request.address
             && known.boot != BootId(request.boot)
             && self.mesh.is_alive(node, SILENT_MAX)
@@ -224,8 +254,12 @@ pub struct Enrolled {
     pub cluster_id: String,
     /// The cluster's DTLS certificate, as it is kept in the data folder.
     pub certificate: Vec<u8>,
-    /// Addresses of its nodes.
+    /// Addresses of the nodes of the caller's region.
     pub members: Vec<String>,
+    /// The seed that answered.
+    pub seed: String,
+    /// Its region; empty if its version knows no regions.
+    pub region: String,
 }
 
 /// Asks the seeds in turn to be let in.
@@ -269,6 +303,8 @@ pub async fn enroll(
                     cluster_id: reply.cluster_id,
                     certificate,
                     members: reply.members,
+                    seed: seed.clone(),
+                    region: reply.region,
                 });
             }
         }

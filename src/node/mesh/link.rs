@@ -30,7 +30,7 @@ const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Messages handed to the stream ahead of its flow control.
 const STREAM_QUEUE: usize = 256;
 /// How often the other end is asked for a sign of life. Smaller values find dead nodes sooner.
-const HEARTBEAT: Duration = Duration::from_millis(250);
+pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
 /// Least time between heartbeats while all nodes answer their pings, which say the same.
 const HEARTBEAT_CALM: Duration = Duration::from_millis(900);
 /// Without any answer for this long the stream is opened anew.
@@ -44,6 +44,8 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Notes {
     pub(super) health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
     pub(super) signs: Signs,
+    /// Age of answers to pings up to which heartbeats rest.
+    pub(super) calm_within: Duration,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -301,7 +303,7 @@ impl LinkTask {
                         return "no answer";
                     }
                     let now = Instant::now();
-                    if now < rests_until && self.notes.signs.is_calm(HEARTBEAT) {
+                    if now < rests_until && self.notes.signs.is_calm(self.notes.calm_within) {
                         continue;
                     }
                     rests_until = now + HEARTBEAT_CALM;

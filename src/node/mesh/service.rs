@@ -189,7 +189,7 @@ impl Shared {
                     }
                 }
                 Some(link_request::Message::Heartbeat(beat)) => {
-                    let signs = self.config.mesh.signs();
+                    let signs = self.config.mesh.signs_of(node);
                     signs.reached(node, BootId(hello.boot));
                     let beat = HeartbeatReply { token: beat.token };
                     reply(&replies, link_reply::Message::Heartbeat(beat)).await?;
@@ -322,7 +322,7 @@ impl Mesh for MeshService {
             if ping.cluster_id != config.own.cluster_id {
                 return None;
             }
-            let signs = config.mesh.signs();
+            let signs = config.mesh.signs_of(NodeId(ping.node));
             signs.heard(NodeId(ping.node), BootId(ping.boot));
             Some(Ok(PulseReply {
                 token: ping.token,
@@ -340,7 +340,7 @@ impl Mesh for MeshService {
     ) -> Result<Response<InquireReply>, Status> {
         let request = request.into_inner();
         let millis = |count: u32| Duration::from_millis(count.into());
-        let finding = self.shared.config.mesh.signs().find(
+        let finding = self.shared.config.mesh.signs_of(NodeId(request.node)).find(
             NodeId(request.node),
             BootId(request.boot),
             millis(request.bound_ms),

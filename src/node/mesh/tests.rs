@@ -77,6 +77,7 @@ impl Side {
                     node: NodeId(node),
                     boot: BootId(node * 100),
                     address: "here:1".into(),
+                    region: "here".into(),
                     cluster: "test".into(),
                     cluster_id: "C_1".into(),
                     config_hash: [7; 32],
@@ -366,6 +367,7 @@ async fn a_port_that_takes_connections_but_never_answers_is_silent_not_gone() {
 
 fn request() -> EnrollRequest {
     EnrollRequest {
+        region: String::new(),
         cluster: "test".into(),
         node: 3,
         boot: 300,

@@ -14,6 +14,7 @@ pub(super) struct Addresses {
     pub(super) cluster: String,
     pub(super) admin: String,
     pub(super) client_url: String,
+    pub(super) region_url: String,
     pub(super) relay_ip: IpAddr,
     pub(super) candidates: Vec<IpAddr>,
 }
@@ -61,6 +62,11 @@ impl Addresses {
             // The best for clients, which need not know when it moves; not for other nodes.
             candidates.insert(0, floating.address);
         }
+        let client_url = config
+            .client_url
+            .clone()
+            .unwrap_or_else(|| format!("http://{}", SocketAddr::new(http_ip, http_bind.port())));
+        let region_url = config.regions.url.clone();
         Ok(Self {
             cluster: config
                 .cluster_advertise
@@ -70,9 +76,8 @@ impl Addresses {
                 Some(address) => address.clone(),
                 None => ports.admin.local_addr()?.to_string(),
             },
-            client_url: config.client_url.clone().unwrap_or_else(|| {
-                format!("http://{}", SocketAddr::new(http_ip, http_bind.port()))
-            }),
+            region_url: region_url.unwrap_or_else(|| client_url.replacen("http", "ws", 1)),
+            client_url,
             relay_ip: config.relay_ip.unwrap_or(best),
             candidates,
         })

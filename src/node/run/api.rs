@@ -41,6 +41,8 @@ impl Api<'_> {
             group: sessions.group.clone(),
             mesh: sessions.hub.mesh().clone(),
             takeovers: sessions.takeovers.clone(),
+            region_url: self.start.addresses.region_url.clone(),
+            joins: http::JoinLimit::new(config.limit.joins_per_second),
             connections: ConnectionIds::default(),
             bodies: http::Bodies::new(config, admission.memory.clone(), metrics.clone()),
             unread_memory: Budget::new(config.limit.max_unread_memory),
@@ -70,6 +72,7 @@ impl Api<'_> {
         let context = AdminContext {
             node: self.start.id,
             group: sessions.group.clone(),
+            mesh: sessions.hub.mesh().clone(),
             media: media_stats(&sessions.shards),
             takeovers: sessions.takeovers.clone(),
         };

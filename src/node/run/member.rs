@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use axum::middleware::from_fn;
 use flotilla_media::peer::dtls::Certificate;
+use flotilla_model::command::Command;
 use flotilla_raft::Channels;
 use flotilla_raft::{Group, Groups};
 use tokio::sync::{mpsc, oneshot};
@@ -16,7 +17,10 @@ use crate::hub::Hub;
 use crate::mesh::Inbound;
 use crate::mesh::enroll::Doorkeeper;
 use crate::mesh::proto::mesh_server::MeshServer;
+use crate::mesh::proto::regions_server::RegionsServer;
 use crate::mesh::{Ailing, INBOUND_MAX, Mesh, MeshService, Own, ServiceConfig};
+use crate::regions::Remote;
+use crate::regions::service::RegionService;
 use crate::secret;
 use crate::tcp::{Port, admit_callers};
 
@@ -31,6 +35,8 @@ pub(super) struct Member {
     pub(super) ailing: Ailing,
     pub(super) secret: String,
     pub(super) certificate: Arc<Certificate>,
+    /// For the log of a region that this node has founded.
+    pub(super) introduction: Option<Command>,
     pub(super) stop_cluster_port: oneshot::Sender<()>,
 }
 
@@ -51,7 +57,7 @@ impl Member {
         let (id, boot) = (start.id, start.boot);
         let secret = super::secret(config)?;
         let channels = channels(config, &secret)?;
-        let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
+        let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
         let group = start_group(config, &addresses.cluster, &data, &channels).await?;
 
         let member = Membership {
@@ -86,6 +92,7 @@ impl Member {
             node: id,
             boot,
             address: addresses.cluster.clone(),
+            region: config.region.as_str().into(),
             cluster: config.cluster.name.clone(),
             cluster_id: joined.cluster_id.clone(),
             config_hash: own.config_hash,
@@ -107,11 +114,16 @@ impl Member {
             may_crash: config.demo_kill,
             metrics: metrics.clone(),
         });
-        let stop_cluster_port = serve_cluster_port(tasks, port, &channels, &group, service);
+        let remote = Remote {
+            group: group.clone(),
+            mesh: mesh.clone(),
+        };
+        let stop_cluster_port = serve_cluster_port(tasks, port, &channels, remote, service);
         tokio::select! {
             joined = member.join(&joined) => joined?,
             reason = group.stopped() => return Err(halted(&reason)),
         }
+        data.set_region(&config.region)?;
         let certificate = Arc::new(certificate);
         let member = Self {
             group,
@@ -120,6 +132,7 @@ impl Member {
             ailing,
             secret,
             certificate,
+            introduction: data.introduction()?.map(|entry| entry.command),
             stop_cluster_port,
         };
         Ok((member, arriving))
@@ -130,13 +143,15 @@ fn serve_cluster_port(
     tasks: &mut Tasks,
     port: Port,
     channels: &Channels,
-    group: &Group,
+    remote: Remote,
     service: MeshService,
 ) -> oneshot::Sender<()> {
     let (stop, stopped) = oneshot::channel::<()>();
-    let groups = Groups::from(group.clone());
+    let groups = Groups::from(remote.group.clone());
+    let regions = RegionsServer::new(RegionService::new(remote));
     let mesh = MeshServer::new(service).max_decoding_message_size(MESH_MESSAGE_MAX);
     let routes = groups.routes(channels).add_service(channels.guard(mesh));
+    let routes = routes.add_service(channels.guard(regions));
     let routes = routes.into_axum_router().layer(from_fn(admit_callers));
     let channels = channels.clone();
     tasks.spawn(async move {

@@ -15,7 +15,7 @@ use tracing::{debug, info};
 use super::{Founding, SEEDS_MAX, SEEDS_RETRY};
 use crate::config::Config;
 use crate::data_dir::DataDir;
-use crate::mesh::enroll::{self, EnrollError};
+use crate::mesh::enroll::{self, EnrollError, Enrolled};
 use crate::mesh::proto::EnrollRequest;
 use crate::mesh::software_version;
 
@@ -70,16 +70,24 @@ impl Membership<'_> {
             );
         }
         let enrolled = self.enroll_patiently(&seeds).await?;
-        self.data.set_certificate(&enrolled.1)?;
+        let Some(seeds) = seeds_in_region(self.config, self.group, &enrolled, seeds).await? else {
+            bail!(
+                "the cluster has no region `{}`: correct cluster.region, or found the region with \
+                 `flotilla cluster join --peer HOST:PORT`",
+                self.config.region
+            );
+        };
+        let certificate = pem(&enrolled)?;
+        self.data.set_certificate(&certificate)?;
         Ok(Joined {
-            cluster_id: enrolled.0,
-            certificate: enrolled.1,
+            cluster_id: enrolled.cluster_id,
+            certificate,
             seeds,
         })
     }
 
     /// Nodes are often started together: the seeds may take a moment.
-    async fn enroll_patiently(&self, seeds: &[String]) -> anyhow::Result<(String, String)> {
+    async fn enroll_patiently(&self, seeds: &[String]) -> anyhow::Result<Enrolled> {
         let begun = Instant::now();
         loop {
             match enroll_at(self, seeds, String::new()).await {
@@ -108,7 +116,8 @@ impl Membership<'_> {
                 .enroll_again(&others, &cluster_id, certificate.is_some())
                 .await
             {
-                Ok((_, pem)) if certificate.is_none() => {
+                Ok(enrolled) if certificate.is_none() => {
+                    let pem = pem(&enrolled)?;
                     self.data.set_certificate(&pem)?;
                     return Ok(self.member(cluster_id, pem));
                 }
@@ -139,7 +148,7 @@ impl Membership<'_> {
         others: &[String],
         cluster_id: &str,
         is_complete: bool,
-    ) -> anyhow::Result<(String, String)> {
+    ) -> anyhow::Result<Enrolled> {
         let asked = others.iter().map(|other| {
             Box::pin(enroll_at(
                 self,
@@ -204,21 +213,50 @@ async fn enroll_at(
     member: &Membership<'_>,
     seeds: &[String],
     cluster_id: String,
-) -> anyhow::Result<(String, String)> {
+) -> anyhow::Result<Enrolled> {
     let request = EnrollRequest {
         boot: member.boot.0,
         cluster_id,
         ..enroll_request(member.config, member.address)
     };
-    let enrolled = enroll::enroll(member.channels, member.secret, seeds, &request).await?;
-    let pem = String::from_utf8(enrolled.certificate).context("the cluster's certificate")?;
-    Ok((enrolled.cluster_id, pem))
+    Ok(enroll::enroll(member.channels, member.secret, seeds, &request).await?)
+}
+
+pub(super) fn pem(enrolled: &Enrolled) -> anyhow::Result<String> {
+    String::from_utf8(enrolled.certificate.clone()).context("the cluster's certificate")
+}
+
+/// Where this node joins its region's group; `None` if the region has to be founded.
+pub(super) async fn seeds_in_region(
+    config: &Config,
+    group: &Group,
+    enrolled: &Enrolled,
+    seeds: Vec<String>,
+) -> anyhow::Result<Option<Vec<String>>> {
+    let Enrolled {
+        seed,
+        region,
+        members,
+        ..
+    } = enrolled;
+    if region.is_empty() && group.is_unknown_at(seed).await {
+        bail!(
+            "{seed} is not in region `{}`, and its version knows only one region: correct cluster.region, \
+             or upgrade all nodes first",
+            config.region
+        );
+    }
+    if region.is_empty() || *region == config.region {
+        return Ok(Some(seeds));
+    }
+    Ok((!members.is_empty()).then(|| members.clone()))
 }
 
 pub(super) fn enroll_request(config: &Config, address: &str) -> EnrollRequest {
     EnrollRequest {
         cluster: config.cluster.name.clone(),
         node: config.node_id,
+        region: config.region.clone(),
         config_hash: config.cluster.hash().to_vec().into(),
         version: software_version(),
         address: address.to_owned(),

@@ -6,15 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use flotilla_model::cluster::{Node as NodeRecord, NodeState};
 use flotilla_model::id::NodeId;
+use flotilla_model::region::Report;
 use flotilla_model::room::RoomOptions;
 use flotilla_raft::Group;
+use flotilla_raft::beat::beat;
 use flotilla_signal::config::{SessionConfig, SessionLimits};
 use flotilla_signal::token::Keys;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
-use super::{Media, Member, Start, Tasks, halted};
+use super::{ClientRuntime, Media, Member, Start, Tasks, halted};
 use crate::budget::{WriteRate, WriteRates};
 use crate::config::Config;
 use crate::control::addresses as moving_addresses;
@@ -22,14 +25,20 @@ use crate::control::fence::{Fence, FenceConfig};
 use crate::control::health::{self, Outcomes};
 use crate::control::takeovers::Takeovers;
 use crate::control::{Follower, detours, drain, failure, orphans, rebalance, register};
+use crate::mesh::REMOTE_BOUND;
 use crate::mesh::software_version;
+use crate::regions::Remote;
+use crate::regions::lead::Lead;
 use crate::session::Sessions;
 use crate::session::handover::Vault;
+use crate::session::new_request;
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
 
 /// How often the group's state is copied into the metrics.
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a node of the only region looks whether another was added.
+const REGIONS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node that is registered in its region and can take participants.
 pub(super) struct Region {
@@ -78,6 +87,12 @@ impl Region {
             registered = register::register(group, record.clone()) => registered?,
             reason = group.stopped() => return Err(halted(&reason)),
         }
+        if let Some(introduction) = &member.introduction
+            && group.state().regions.own.is_none()
+        {
+            let told = group.propose(new_request(), introduction.clone()).await;
+            told.context("telling the new region of the others")?;
+        }
         tasks.spawn({
             let group = group.clone();
             async move { Err(halted(&group.stopped().await)) }
@@ -89,6 +104,49 @@ impl Region {
         region.watch_nodes(start, member, record, tasks);
         region.watch_participants(start, tasks);
         Ok(region)
+    }
+
+    /// Starts the tasks that deal with other regions; they wait while there is none. Returns when this
+    /// node knows which of its former participants those regions have taken over.
+    pub(super) async fn follow_others(
+        &self,
+        start: &Start,
+        clients: &ClientRuntime,
+        tasks: &mut Tasks,
+    ) {
+        let remote = self.sessions.remote.clone();
+        let settings = &start.config.regions;
+        let lead = Lead {
+            remote: remote.clone(),
+            detection: settings.failure_detection,
+            profile: Report {
+                url: start.addresses.region_url.clone(),
+                networks: settings.networks.iter().map(ToString::to_string).collect(),
+                ..Report::default()
+            },
+            metrics: start.metrics.clone(),
+        };
+        let Remote { group, mesh } = remote.clone();
+        let (shards, count) = (
+            self.sessions.shards.clone(),
+            start.metrics.region_links_round.clone(),
+        );
+        let (begin, begun) = oneshot::channel();
+        tasks.spawn(without_end(async move {
+            let mut look = beat(REGIONS_INTERVAL);
+            while group.state().regions.own.is_none() {
+                look.tick().await;
+            }
+            let _ = begin.send(());
+            let signs = mesh.remote_signs().clone();
+            detours::watch(group, mesh, shards, count, (signs, REMOTE_BOUND)).await;
+        }));
+        // Clients of the other regions choose how much there is to import.
+        clients.spawn(tasks, async move {
+            begun.await?;
+            without_end(lead.run()).await
+        });
+        remote.catch_up().await;
     }
 
     /// Starts the fence, the detours and the detection of failures.
@@ -108,8 +166,14 @@ impl Region {
         };
         let lease = shards.lease().clone();
         let fence = Fence::new(fence, group.clone(), mesh.clone(), hub.clone(), lease);
-        let metrics = start.metrics.clone();
-        let detours = detours::watch(group.clone(), mesh.clone(), shards.clone(), metrics, bound);
+        let (signs, count) = (mesh.signs().clone(), start.metrics.links_round.clone());
+        let detours = detours::watch(
+            group.clone(),
+            mesh.clone(),
+            shards.clone(),
+            count,
+            (signs, bound),
+        );
         let takeovers = self.sessions.takeovers.clone();
         let detection = flotilla_control::judge::FailureConfig { bound, patience };
         let watch =
@@ -143,7 +207,7 @@ impl Region {
         let plan =
             flotilla_control::drain::Plan::new(id, config.drain_per_second, config.drain_notice);
         tasks.spawn(without_end(drain::watch(plan, group(), moves)));
-        tasks.spawn(without_end(drain::carry_out(group(), hub(), moving)));
+        tasks.spawn(without_end(drain::carry_out(id, group(), hub(), moving)));
         let (per_second, after) = (config.rebalance_per_second, config.rebalance_after);
         let plan = flotilla_control::rebalance::Plan::new(id, per_second, after);
         tasks.spawn(without_end(rebalance::watch(plan, group(), hub())));
@@ -158,7 +222,12 @@ fn record(start: &Start, shards: &Shards) -> NodeRecord {
     let Start {
         config, addresses, ..
     } = start;
-    let ports = shards.handles().iter().map(|shard| shard.address.port());
+    let ports = shards.handles().iter().map(|shard| {
+        let told = config
+            .relay_port
+            .map(|first| first.saturating_add(shard.index as u16));
+        told.unwrap_or(shard.address.port())
+    });
     let record = NodeRecord {
         id: start.id,
         region: config.region.as_str().into(),
@@ -201,6 +270,7 @@ async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> an
         );
         set("revision", status.revision.0);
         set("snapshot_retries", group.health().retries);
+        metrics.observe_regions(&group.state());
         let (mut totals, mut discards) = (BTreeMap::new(), BTreeMap::new());
         for shard in shards.handles() {
             if let Some(view) = shard.inspect().await {

@@ -65,7 +65,7 @@ impl Node {
     /// Moves everybody to other nodes at the configured rate, if there are any.
     async fn drain(&self) {
         let is_empty = || drain::is_empty(&self.group.state(), self.id);
-        if is_empty() || !drain::has_successor(&self.group.state(), self.id) {
+        if is_empty() || self.is_alone() {
             return;
         }
         let begun = Instant::now();
@@ -94,8 +94,7 @@ impl Node {
             if http::can_change(&self.group.status()) {
                 led = Instant::now();
             }
-            let is_alone = !drain::has_successor(&self.group.state(), self.id);
-            if is_alone || led.elapsed() > UNLED_MAX {
+            if self.is_alone() || led.elapsed() > UNLED_MAX {
                 warn!("no other node can take participants any more");
                 return;
             }
@@ -109,6 +108,12 @@ impl Node {
             took_ms = begun.elapsed().as_millis(),
             "everybody moved to other nodes"
         );
+    }
+
+    /// Whether no other node and no other region can take participants.
+    fn is_alone(&self) -> bool {
+        let state = self.group.state();
+        !drain::has_successor(&state, self.id) && !state.regions.has_alternative()
     }
 
     /// Clients that have just moved still send by this node, until they have restarted ICE.

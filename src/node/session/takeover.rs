@@ -1,15 +1,18 @@
 //! Taking over another node's session, and leaving one's own in a state that others can.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_media::command::Continuation;
+use flotilla_model::State;
+use flotilla_model::encoding::REGIONS_SINCE;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
 use flotilla_raft::FeedError;
 use flotilla_signal::connect::Connect;
 use flotilla_signal::media::{self, Target};
-use flotilla_signal::session::{Adopting, Claimed, Resuming, Session, may_adopt};
+use flotilla_signal::session::{Adopting, Claimed, Resuming, Session, may_adopt, may_rejoin};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rand::RngCore as _;
@@ -28,6 +31,8 @@ use crate::shard::ShardHandle;
 /// How long other nodes are waited for: longer than a former home that does not answer holds its lease.
 /// Who does not answer has its say in the client's de-duplication.
 const CLAIM_MAX: Duration = Duration::from_millis(600);
+/// How long nodes of other regions are waited for, beyond their round trip.
+const CLAIM_REMOTE_MAX: Duration = Duration::from_millis(300);
 /// How long those are that are lost by what the log says. A node that the others have given up and that
 /// lives all the same answers at once, and has a path to lend.
 const CLAIM_LOST_MAX: Duration = Duration::from_millis(20);
@@ -43,23 +48,39 @@ impl Sessions {
             return known;
         }
         // It may have joined elsewhere a moment ago. Without quorum there is no saying.
-        let read = tokio::time::timeout(READ_MAX, self.group.read()).await;
-        let state = read.ok()?.ok()?;
-        self.find_in(&state, connect)
+        let read = tokio::time::timeout(READ_MAX, self.group.read());
+        let (read, ()) = tokio::join!(read, self.remote.catch_up());
+        read.ok()?.ok()?;
+        self.find_in(&self.group.state(), connect)
     }
 
-    fn find_in(
+    /// The sid that a join takes over, because the node of the identity's session is gone. The hub then
+    /// has the new session under that sid.
+    pub(super) fn register_rejoin(
         &self,
-        state: &flotilla_model::State,
         connect: &Connect,
-    ) -> Option<Arc<Participant>> {
-        let name = connect.claims.video.as_ref()?.room.as_str();
-        let room = state.rooms.get(&RoomName(name.to_owned()))?;
-        let participant = room
-            .participants
-            .get(&Identity(connect.claims.identity().to_owned()))?;
+        inbox: &Inbox,
+    ) -> Option<ParticipantSid> {
+        let state = self.group.state();
+        let (room, former) = participant_of(&state, connect)?;
+        let is_gone = former.presence.awaits_client || self.hub.mesh().is_unreachable(former.home);
+        let is_taken = is_gone
+            && state.all_read(REGIONS_SINCE)
+            && may_rejoin(&connect.claims, former)
+            && self
+                .hub
+                .register_adopting(room, &former.sid, &former.identity, inbox);
+        is_taken.then(|| {
+            info!(%room, participant = %former.sid, "a new join takes over a session's sid");
+            former.sid.clone()
+        })
+    }
+
+    fn find_in(&self, state: &State, connect: &Connect) -> Option<Arc<Participant>> {
+        let (room, participant) = participant_of(state, connect)?;
         let reconnect = connect.parameters.reconnect.as_ref()?;
-        may_adopt(&connect.claims, reconnect, name, participant).then(|| participant.clone())
+        may_adopt(&connect.claims, reconnect, room.as_str(), participant)
+            .then(|| participant.clone())
     }
 
     /// Takes a participant's session over from another node. Returns where the client's socket goes;
@@ -73,7 +94,7 @@ impl Sessions {
         let mut seed = [0; 32];
         rand::rng().fill_bytes(&mut seed);
         let single = participant.client.single_peer_connection;
-        let former = participant.home;
+        let (former, former_epoch) = (participant.home, participant.epoch);
         let now = Instant::now();
         let Connect { claims, parameters } = connect;
         let session = Session::adopt(
@@ -99,6 +120,7 @@ impl Sessions {
         if let Some(unmissed) = unmissed {
             task.key = unmissed.key;
         }
+        task.former = (former, former_epoch);
         task.connect_by = Some(now + CONNECT_MAX);
         task.spawn(outlet);
         Some(inbox)
@@ -113,14 +135,14 @@ impl Sessions {
         } = &claiming;
         let epoch = *epoch;
         let mesh = self.hub.mesh();
-        let asked = mesh.connected().into_iter().map(|node| {
+        let asked = self.holders(&claiming).into_iter().map(|(node, within)| {
             let request = proto::ClaimRequest {
                 room: room.0.clone(),
                 sid: sid.0.clone(),
                 epoch: epoch.0,
                 borrower: self.config.node.0,
             };
-            let reply = mesh.claim(node, request, CLAIM_MAX);
+            let reply = mesh.claim(node, request, within);
             let given_up = self.given_up(node);
             async move {
                 tokio::select! {
@@ -146,7 +168,9 @@ impl Sessions {
         }
         replies.push(self.hub.held(room, sid));
         let last_sequence = handover::last_sequence(&replies);
-        let newest = handover::newest(&replies, |_| true);
+        // Since an earlier term the client may have made new keys.
+        let term = claiming.former.1.term();
+        let newest = handover::newest(&replies, |reply| Epoch(reply.epoch).term() >= term);
         let transports = newest.map_or_else(Transports::default, |newest| Transports {
             publisher: self.vault.open_transport(sid, &newest.publisher),
             subscriber: self.vault.open_transport(sid, &newest.subscriber),
@@ -179,15 +203,34 @@ impl Sessions {
         (claimed, transports)
     }
 
+    /// The nodes to ask about a session, each with the time that it has to answer.
+    fn holders(&self, claiming: &Claiming) -> Vec<(NodeId, Duration)> {
+        let (state, mesh) = (self.group.state(), self.hub.mesh());
+        let links = mesh.health();
+        let (former, _) = claiming.former;
+        let mut nodes: BTreeSet<_> = state
+            .nodes_around(&claiming.room, former)
+            .map(|node| node.id)
+            .collect();
+        if !state.nodes.contains_key(&former) {
+            nodes.extend(state.remote_keeper(&claiming.sid, former));
+        }
+        let holders = nodes.into_iter().filter_map(|node| {
+            let link = links.get(&node).filter(|link| link.connected)?;
+            if state.nodes.contains_key(&node) {
+                return Some((node, CLAIM_MAX));
+            }
+            let within = CLAIM_REMOTE_MAX + link.round_trip.unwrap_or_default();
+            (!mesh.is_unreachable(node)).then_some((node, within.min(CLAIM_MAX)))
+        });
+        holders.collect()
+    }
+
     /// Ends a moment after the log says that a node is lost: its lease had ended before that.
     async fn given_up(&self, node: NodeId) {
         let mut feed = self.group.feed();
         let mut state = Arc::clone(feed.start());
-        while state
-            .nodes
-            .get(&node)
-            .is_some_and(|node| !node.state.is_lost())
-        {
+        while state.node(node).is_some_and(|node| !node.state.is_lost()) {
             state = match feed.next().await {
                 Ok(change) => Arc::clone(&change.state),
                 Err(FeedError::Lagged(_)) => feed.restart(),
@@ -231,12 +274,25 @@ impl Sessions {
     }
 }
 
+/// The participant that has a token's identity in the token's room.
+fn participant_of<'a>(
+    state: &'a State,
+    connect: &Connect,
+) -> Option<(&'a RoomName, &'a Arc<Participant>)> {
+    let room = state
+        .rooms
+        .get(&RoomName(connect.claims.video.as_ref()?.room.clone()))?;
+    let identity = Identity(connect.claims.identity().to_owned());
+    Some((&room.name, room.participants.get(&identity)?))
+}
+
 /// A session that is claimed.
 struct Claiming {
     room: RoomName,
     sid: ParticipantSid,
     identity: Identity,
     epoch: Epoch,
+    former: (NodeId, Epoch),
     key: SessionKey,
     shard: ShardHandle,
 }
@@ -251,6 +307,7 @@ impl Task {
             sid: self.session.sid().clone(),
             identity: self.session.identity().clone(),
             epoch,
+            former: self.former,
             key: self.key,
             shard: self.shard.clone(),
         };

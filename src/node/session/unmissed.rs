@@ -19,7 +19,7 @@ use bytes::Bytes;
 use flotilla_media::command::{Command, Continuation, PeerRole};
 use flotilla_media::via;
 use flotilla_model::State;
-use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName};
+use flotilla_model::id::{BootId, Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
 use flotilla_signal::media::{Event, Target};
 use tracing::{debug, info};
@@ -43,8 +43,8 @@ const FIXED_CHANNELS_SINCE: u32 = 18;
 /// Where a session's checkpoints go.
 #[derive(Default)]
 pub(super) struct Kept {
-    /// The nodes that have all of them.
-    by: Vec<NodeId>,
+    /// The nodes that have all of them, each with its start.
+    by: Vec<(NodeId, Option<BootId>)>,
 }
 
 impl Kept {
@@ -63,8 +63,9 @@ impl Kept {
         let before = std::mem::take(&mut self.by);
         let keepers = participant.into_iter().flat_map(|one| state.keepers(one));
         for keeper in keepers {
-            // A new keeper has nothing yet.
-            let held = (!before.contains(&keeper))
+            // A new keeper has nothing yet, and neither has one that started again.
+            let start = (keeper, state.node(keeper).map(|node| node.boot));
+            let held = (!before.contains(&start))
                 .then(|| node.hub.checkpoints().get(&sid))
                 .flatten();
             let checkpoint = match held {
@@ -73,7 +74,7 @@ impl Kept {
             };
             let body = Body::Checkpoint(checkpoint);
             if node.hub.mesh().send(keeper, body, true) {
-                self.by.push(keeper);
+                self.by.push(start);
             } else {
                 debug!(%keeper, "a node does not take a checkpoint");
             }

@@ -29,7 +29,7 @@ use super::live::Live;
 use super::proposals::Purpose;
 use super::publish::Published;
 use super::subscribe::Wish;
-use super::{Claimed, CommitError, Input, Output, Phase, Resuming, Session, join, leave};
+use super::{Claimed, CommitError, Input, Output, Phase, Resuming, Session, join, leave, rejoin};
 use crate::config::SessionConfig;
 use crate::connect::Reconnect;
 use crate::data::DataOut;
@@ -68,6 +68,7 @@ pub fn may_adopt(
     participant: &Participant,
 ) -> bool {
     claims.identity() == participant.identity.as_str()
+        && !rejoin::is_replaced(claims, participant)
         && claims.joinable_room(Some(room)).is_ok()
         && reconnect
             .sid
@@ -346,8 +347,9 @@ impl Live {
         self.subscribed.set_wishes(keepsake.wishes);
         // What was on its way to the client may have been lost with the former home: only the client
         // can say what it has, and does in `sync_state`.
+        let own = |number: u32| number.saturating_sub(rejoin::sequence_offset(&self.me));
         self.channels
-            .go_on(claimed.last_sequence, claimed.acknowledged);
+            .go_on(own(claimed.last_sequence), own(claimed.acknowledged));
         (self.held, self.held_bytes) = (data, bytes);
     }
 

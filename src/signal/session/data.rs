@@ -10,9 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_model::id::{Identity, ParticipantSid};
 
-use super::Output;
 use super::core::Core;
 use super::live::Live;
+use super::{Output, rejoin};
 use crate::data::{DataOut, Inspected, Rewrite, content, inspect, rewrite};
 use crate::media::{self, Channel, Target};
 
@@ -143,10 +143,11 @@ impl Live {
             (false, true) => &seen.participant_identity,
             (false, false) => self.me.identity.as_str(),
         };
-        let sequence = if hidden || channel != Channel::Reliable {
+        let sequence = if hidden || channel != Channel::Reliable || seen.sequence == 0 {
             0
         } else {
             seen.sequence
+                .saturating_add(rejoin::sequence_offset(&self.me))
         };
         let with = Rewrite {
             lossy: channel != Channel::Reliable,

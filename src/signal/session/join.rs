@@ -39,7 +39,11 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    pub(super) fn propose(core: &mut Core, parameters: JoinParameters) -> Self {
+    pub(super) fn propose(
+        core: &mut Core,
+        parameters: JoinParameters,
+        command: fn(Box<Join>) -> Command,
+    ) -> Self {
         let client = convert::client(&parameters);
         core.know(&client, &parameters.client.device_model);
         if !parameters.metadata.is_empty() {
@@ -72,7 +76,7 @@ impl Pending {
             create: create_room(core),
             ..join
         };
-        core.propose(Command::Join(Box::new(join)), Purpose::Join);
+        core.propose(command(Box::new(join)), Purpose::Join);
         Self {
             parameters,
             newest: None,
@@ -144,6 +148,7 @@ impl Pending {
         let (room, me) = self.newest_of(room, me);
         let parameters = std::mem::take(&mut self.parameters);
         let mut live = Live::new(core, now, room, me);
+        live.published.inherit(now, &live.me);
         core.reply(Message::Join(live.join_response(core)));
         live.refresh_token(core, now);
         live.start_media(core, parameters);
@@ -166,7 +171,7 @@ impl Pending {
         let newer = self
             .newest
             .take()
-            .filter(|newest| newest.sid == room.sid && newest.version > room.version);
+            .filter(|newest| newest.version > room.version);
         let Some(newer) = newer else {
             return (room, me);
         };
@@ -234,7 +239,11 @@ impl Live {
         let subscriber_primary = !core.single && core.protocol > 2;
         proto::JoinResponse {
             room: Some(convert::room(&self.room, &config.enabled_codecs)),
-            participant: Some(convert::participant_info(&self.me)),
+            participant: Some(proto::ParticipantInfo {
+                // Tracks of a former session are not this client's yet.
+                tracks: Vec::new(),
+                ..convert::participant_info(&self.me)
+            }),
             other_participants: self.others(),
             server_version: config.server_version.clone(),
             ice_servers: Vec::new(),

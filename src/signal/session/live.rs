@@ -224,12 +224,32 @@ impl Live {
         }
         if let Some(room) = room {
             // Several events of one entry come with the same version.
-            if room.sid != self.room.sid || room.version <= self.seen {
+            if !self.is_own(room) || room.version <= self.seen {
                 return Flow::Stay;
+            }
+            if self.is_replaced_in(room) {
+                return leave::dismiss(core, LeaveReason::DuplicateIdentity);
             }
             self.adopt(core, room);
         }
         self.handle_change(core, now, change)
+    }
+
+    /// Whether this is the session's room. Its sid changes when rooms of two regions merge.
+    fn is_own(&self, room: &Room) -> bool {
+        room.sid == self.room.sid || self.record_in(room).is_some()
+    }
+
+    /// Whether a new join has taken over this session's sid.
+    fn is_replaced_in(&self, room: &Room) -> bool {
+        self.record_in(room)
+            .is_some_and(|me| me.presence.rejoins > self.me.presence.rejoins)
+    }
+
+    fn record_in<'a>(&self, room: &'a Room) -> Option<&'a Arc<Participant>> {
+        room.participants
+            .get(&self.me.identity)
+            .filter(|me| me.sid == self.me.sid)
     }
 
     /// Takes a newer room; whether this session is still in it.
@@ -251,11 +271,14 @@ impl Live {
         now: Instant,
         room: Option<&Arc<Room>>,
     ) -> Flow {
-        let Some(room) = room.filter(|room| room.sid == self.room.sid) else {
+        let Some(room) = room.filter(|room| self.is_own(room)) else {
             return leave::dismiss(core, LeaveReason::Unknown);
         };
         if room.version <= self.seen {
             return Flow::Stay;
+        }
+        if self.is_replaced_in(room) {
+            return leave::dismiss(core, LeaveReason::DuplicateIdentity);
         }
         let before = self.me.epoch;
         if !self.adopt(core, room) {
@@ -444,6 +467,7 @@ impl Live {
         self.send_offer_if_due(core);
         self.flush_updates(core, now);
         self.lower_qualities(core, now);
+        self.end_inherited_tracks(core, now);
         Flow::Stay
     }
 }

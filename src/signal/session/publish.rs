@@ -18,10 +18,10 @@ use livekit_protocol as proto;
 use proto::request_response::{Reason, Request};
 use proto::signal_response::Message;
 
-use super::CommitError;
 use super::core::Core;
 use super::live::Live;
 use super::proposals::Purpose;
+use super::{CommitError, rejoin};
 use crate::convert;
 use crate::media;
 
@@ -33,6 +33,8 @@ const LOWER_AFTER: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Published {
     tracks: BTreeMap<TrackSid, Own>,
+    /// Tracks of the former session under this sid, each with the end of its wait for the client.
+    inherited: BTreeMap<TrackSid, Instant>,
 }
 
 #[derive(Debug)]
@@ -55,7 +57,14 @@ impl Published {
         self.tracks
             .values()
             .filter_map(|own| own.lower.map(|(at, _)| at))
+            .chain(self.inherited.values().copied())
             .min()
+    }
+
+    /// Keeps the tracks that the record of a new join has: see [`rejoin`].
+    pub(super) fn inherit(&mut self, now: Instant, me: &Participant) {
+        let until = now + rejoin::REPUBLISH_WITHIN;
+        self.inherited = me.tracks.keys().map(|sid| (sid.clone(), until)).collect();
     }
 
     /// The tracks of a session that was taken over, as the room has them.
@@ -78,6 +87,7 @@ impl Published {
             tracks: tracks
                 .map(|track| (track.sid.clone(), own(track)))
                 .collect(),
+            inherited: BTreeMap::new(),
         }
     }
 
@@ -107,6 +117,17 @@ impl Live {
         };
         let sid = core.ids.track(kind, convert::source(request.source));
         let track = convert::track_of(&request, sid.clone(), &core.publish_codecs());
+        let mut inherited = self
+            .published
+            .inherited
+            .keys()
+            .filter_map(|sid| self.me.tracks.get(sid));
+        if let Some(former) = inherited
+            .find(|former| rejoin::continues(former, &track))
+            .cloned()
+        {
+            return self.continue_track(core, &former, track, request.cid);
+        }
         let command = Command::PublishTrack {
             room: core.room.clone(),
             identity: core.identity.clone(),
@@ -128,14 +149,48 @@ impl Live {
             );
             return;
         }
+        self.begin_track(core, track, request.cid, false);
+    }
+
+    /// Publishes under the sid of an inherited track. The log gets the new encodings with their description.
+    fn continue_track(&mut self, core: &mut Core, former: &Track, new: Track, cid: String) {
+        self.published.inherited.remove(&former.sid);
+        let muted = new.muted;
+        let track = Track {
+            sid: former.sid.clone(),
+            announced: former.announced,
+            ..new
+        };
+        send_published(core, cid.clone(), &track);
+        self.begin_track(core, track, cid, true);
+        if muted != former.muted {
+            let sid = former.sid.to_string();
+            self.handle_mute(core, proto::MuteTrackRequest { sid, muted });
+        }
+    }
+
+    /// Ends the inherited tracks that the client has not published again in time.
+    pub(super) fn end_inherited_tracks(&mut self, core: &mut Core, now: Instant) {
+        let over: Vec<_> = self
+            .published
+            .inherited
+            .extract_if(.., |_, until| *until <= now)
+            .collect();
+        for (sid, _) in over {
+            self.propose_unpublish(core, &sid);
+        }
+    }
+
+    fn begin_track(&mut self, core: &mut Core, track: Track, cid: String, committed: bool) {
         core.media(media::Command::Publish {
             track: Box::new(track.clone()),
             epoch: self.me.epoch,
         });
+        let sid = track.sid.clone();
         let own = Own {
             track,
-            cid: request.cid,
-            committed: false,
+            cid,
+            committed,
             subscriber_told: false,
             wanted: None,
             lower: None,
@@ -337,7 +392,8 @@ impl Live {
         let Some(own) = self.published.tracks.get_mut(&track.sid) else {
             // Its publication was given up for lack of an answer and went through after all.
             let unpublish = Purpose::Unpublish(track.sid.clone());
-            if !core.proposals.has(&unpublish) {
+            if !core.proposals.has(&unpublish) && !self.published.inherited.contains_key(&track.sid)
+            {
                 self.propose_unpublish(core, &track.sid);
             }
             return;

@@ -197,7 +197,9 @@ impl Live {
             return;
         }
         // These clients see one identity whose sid changes.
-        let replaced = reason == LeaveReason::DuplicateIdentity && core.protocol > 11;
+        let replaced = reason == LeaveReason::DuplicateIdentity
+            && core.protocol > 11
+            && self.room.participants.contains_key(&participant.identity);
         // Version 0: its coming has not been told yet.
         let known = self.told.known.remove(&participant.sid);
         if replaced || known.is_none_or(|known| known.version == 0) {

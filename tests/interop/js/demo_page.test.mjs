@@ -5,42 +5,13 @@ import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { mkdir } from 'node:fs/promises';
 import { createInterface } from 'node:readline';
-import { after, before, test } from 'node:test';
+import { test } from 'node:test';
 
-import { launch, until } from './chromium.mjs';
+import { until } from './chromium.mjs';
+import { artefacts, cluster, open, python } from './demo.mjs';
 
-const url = process.env.FLOTILLA_DEMO_URL;
-assert.ok(url, 'FLOTILLA_DEMO_URL is the URL that `flotilla demo` printed');
-const artefacts = process.env.FLOTILLA_ARTEFACTS ?? 'artifacts';
-const python = process.env.FLOTILLA_PYTHON ?? 'python3';
 const guest = process.env.FLOTILLA_GUEST;
 assert.ok(guest, 'FLOTILLA_GUEST is the path of guest.py');
-
-let browser;
-before(async () => {
-  browser = await launch();
-});
-after(async () => browser?.close());
-
-/**
- * The cluster as a page sees it. A kept-alive connection leads to the node that it was opened to, and
- * ends with it: as a browser does, this asks again over a new one.
- */
-async function cluster(room) {
-  const address = new URL(`/demo/api/cluster?room=${room}`, url);
-  const answer = await fetch(address).catch(() => fetch(address));
-  assert.equal(answer.status, 200);
-  return answer.json();
-}
-
-async function open(room, identity, node, extra = '') {
-  const page = await browser.newPage({ viewport: { width: 1280, height: 800 } });
-  page.on('pageerror', (error) => console.log(`${identity}: ${error}`));
-  const query = `room=${room}&identity=${identity}&node=${node}&join=1${extra}`;
-  await page.goto(new URL(`/demo/?${query}`, url).href);
-  await until(page, () => window.flotilla?.room?.state === 'connected', null, 20, `${identity} is in`);
-  return page;
-}
 
 /** Whether the tile of `identity` shows pictures that change. */
 const moving = async (page, identity) => {

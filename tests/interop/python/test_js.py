@@ -40,11 +40,19 @@ def test_codecs(cluster):
 
 
 def test_demo_page(tmp_path):
+    run_demo(tmp_path, "demo_page.test.mjs")
+
+
+def test_demo_regions(tmp_path):
+    run_demo(tmp_path, "demo_regions.test.mjs", "--regions", "3")
+
+
+def run_demo(tmp_path, name, *arguments):
     port = free_port()
     log = (tmp_path / "demo.txt").open("w+")
     started = time.monotonic()
     demo = subprocess.Popen(
-        [binary(), "demo", "--port", str(port), "--data-dir", str(tmp_path / "data")],
+        [binary(), "demo", "--port", str(port), "--data-dir", str(tmp_path / "data"), *arguments],
         stdout=log,
         stderr=subprocess.STDOUT,
     )
@@ -59,8 +67,10 @@ def test_demo_page(tmp_path):
             time.sleep(0.05)
         print(f"URL after {time.monotonic() - started:.1f} s")
         run(
-            "demo_page.test.mjs",
+            name,
             400,
+            FLOTILLA_BIN=str(binary()),
+            FLOTILLA_ADMIN_ADDRESS=re.search(r"admin (\S+)", pathlib.Path(log.name).read_text()).group(1),
             FLOTILLA_DEMO_URL=url,
             FLOTILLA_ARTEFACTS=str(ROOT / "artifacts"),
             FLOTILLA_PYTHON=sys.executable,

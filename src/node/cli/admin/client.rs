@@ -380,6 +380,27 @@ impl Client {
         .await
     }
 
+    pub(super) async fn regions(&mut self) -> anyhow::Result<proto::ListRegionsResponse> {
+        let request = self.unary(proto::ListRegionsRequest {
+            consistency: self.consistency.into(),
+        });
+        let answer = self.service.list_regions(request).await;
+        self.answer(answer)
+    }
+
+    pub(super) async fn set_region_status(
+        &mut self,
+        region: &str,
+        status: proto::RegionStatus,
+    ) -> anyhow::Result<proto::SetRegionStatusResponse> {
+        let request = self.unary(proto::SetRegionStatusRequest {
+            region: region.to_owned(),
+            status: status.into(),
+        });
+        let answer = self.service.set_region_status(request).await;
+        self.answer(answer)
+    }
+
     pub(super) async fn drain_node(
         &mut self,
         node: u64,

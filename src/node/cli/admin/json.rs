@@ -148,6 +148,43 @@ pub(super) fn routes(list: &List<proto::Route>) -> Value {
     })
 }
 
+pub(super) fn regions(answer: &proto::ListRegionsResponse) -> Value {
+    let regions = answer.regions.iter().map(|region| {
+        json!({
+            "name": region.name,
+            "status": region_status(region.status()),
+            "term": region.term,
+            "own": region.own,
+            "url": region.url,
+            "nodes": region.nodes,
+            "participants": region.participants,
+            "round_trips_ms": region.round_trips_ms,
+            "silent": region.silent,
+            "leader": region.leader,
+            "raft_term": region.raft_term,
+            "import_lag": region.import_lag,
+            "export_lag": region.export_lag,
+        })
+    });
+    let conflicts = answer.conflicts.iter().map(|conflict| {
+        json!({
+            "room": conflict.room,
+            "setting": conflict.setting,
+            "value": conflict.value,
+            "written_at_ms": conflict.written_at_ms,
+        })
+    });
+    json!({
+        "regions": regions.collect::<Vec<_>>(),
+        "conflicts": conflicts.collect::<Vec<_>>(),
+        "position": position(answer.position),
+    })
+}
+
+pub(super) fn region_status(status: proto::RegionStatus) -> String {
+    name(status.as_str_name(), "REGION_STATUS_")
+}
+
 pub(super) fn hash(answer: &proto::GetStateHashResponse) -> Value {
     let at = answer.position.unwrap_or_default();
     json!({
@@ -414,6 +451,8 @@ fn route(route: &proto::Route) -> Value {
         "kind": name(route.kind().as_str_name(), "TRACK_KIND_"),
         "from": route.from,
         "to": route.to,
+        "from_region": route.from_region,
+        "to_region": route.to_region,
         "epoch": route.epoch,
         "room_version": route.room_version,
         "live": route.live.as_ref().map(counters),

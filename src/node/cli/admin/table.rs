@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use comfy_table::{Table, presets};
 
 use super::client::StatusView;
-use super::json::{kind, name, role};
+use super::json::{kind, name, region_status, role};
 use crate::admin::proto;
 use crate::admin::proto::event::What;
 
@@ -336,6 +336,54 @@ pub(super) fn tracks(tracks: &[proto::Track]) -> String {
     print(&table, "No track.")
 }
 
+pub(super) fn regions(answer: &proto::ListRegionsResponse) -> String {
+    let mut regions = table(&[
+        "region",
+        "status",
+        "term",
+        "nodes",
+        "leader",
+        "participants",
+        "round trip",
+        "import lag",
+        "export lag",
+        "does not hear",
+        "url",
+    ]);
+    let own = answer.regions.iter().find(|region| region.own);
+    for region in &answer.regions {
+        let round_trip = own.and_then(|own| own.round_trips_ms.get(&region.name));
+        let nodes: Vec<_> = region.nodes.iter().map(ToString::to_string).collect();
+        let cells = vec![
+            format!("{}{}", region.name, if region.own { " (here)" } else { "" }),
+            region_status(region.status()),
+            region.term.to_string(),
+            nodes.join(" "),
+            known(region.leader),
+            region.participants.to_string(),
+            known(round_trip.map(|time| format!("{time} ms"))),
+            known(region.import_lag),
+            known(region.export_lag),
+            region.silent.join(" "),
+            region.url.clone(),
+        ];
+        row(&mut regions, cells);
+    }
+    let mut conflicts = table(&["room", "setting", "value that lost to a later write"]);
+    for conflict in answer.conflicts.iter().cloned() {
+        row(
+            &mut conflicts,
+            vec![conflict.room, conflict.setting, conflict.value],
+        );
+    }
+    print(&regions, "No regions.") + &print(&conflicts, "No conflicting writes.")
+}
+
+/// A node, with its region if there are several.
+fn place(node: u64, region: &str) -> String {
+    format!("{node} {region}").trim_end().to_owned()
+}
+
 pub(super) fn routes(routes: &[proto::Route]) -> String {
     let mut table = table(&[
         "room",
@@ -361,8 +409,8 @@ pub(super) fn routes(routes: &[proto::Route]) -> String {
                 route.track.clone(),
                 route.publisher.clone(),
                 name(route.kind().as_str_name(), "TRACK_KIND_"),
-                route.from.to_string(),
-                route.to.to_string(),
+                place(route.from, &route.from_region),
+                place(route.to, &route.to_region),
                 route.epoch.to_string(),
                 known(live.map(|live| if live.active { "yes" } else { "no" })),
                 known(live.map(|live| name(live.wanted().as_str_name(), "QUALITY_"))),

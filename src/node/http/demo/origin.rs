@@ -19,7 +19,7 @@ pub(super) async fn check(
 ) -> Response {
     let state = shared.group.state();
     let pages = Pages {
-        urls: state.nodes.values().map(|node| &*node.client_url).collect(),
+        urls: state.all_nodes().map(|node| &*node.client_url).collect(),
         ports: [Some(shared.config.port), shared.config.shared_port],
     };
     let origin = request.headers().get(header::ORIGIN).cloned();

@@ -3,6 +3,7 @@
 //! [`super::Rooms`].
 
 use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 use prost::Message as _;
 
@@ -11,7 +12,7 @@ use crate::mesh::proto;
 /// Messages of one node that wait for a revision, oldest first.
 #[derive(Default)]
 pub(super) struct Ahead {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<(Instant, Waiting)>,
     bytes: usize,
 }
 
@@ -41,20 +42,24 @@ impl Waiting {
 /// Bytes that may wait for one node. Beyond it the oldest messages are handled with the state as it
 /// is.
 const AHEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How long a message of another region waits. That region may have died before it exported the revision.
+const IMPORT_MAX: Duration = Duration::from_secs(1);
 
 impl Ahead {
-    pub(super) fn push(&mut self, waiting: Waiting) {
+    pub(super) fn push(&mut self, now: Instant, waiting: Waiting) {
         self.bytes += waiting.len();
-        self.waiting.push_back(waiting);
+        self.waiting.push_back((now, waiting));
     }
 
-    /// The next message that this revision, or the lack of space, lets through.
-    pub(super) fn pop(&mut self, revision: u64) -> Option<Waiting> {
-        let is_due = self.waiting.front()?.revision() <= revision;
+    /// The next message that this revision, or the lack of space, lets through. With `now`, also one that
+    /// has waited for [`IMPORT_MAX`].
+    pub(super) fn pop(&mut self, revision: u64, now: Option<Instant>) -> Option<Waiting> {
+        let (since, first) = self.waiting.front()?;
+        let is_due = first.revision() <= revision || now >= Some(*since + IMPORT_MAX);
         if !is_due && self.bytes <= AHEAD_BYTES_MAX {
             return None;
         }
-        let waiting = self.waiting.pop_front()?;
+        let (_, waiting) = self.waiting.pop_front()?;
         self.bytes -= waiting.len();
         Some(waiting)
     }

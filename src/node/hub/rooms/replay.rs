@@ -188,7 +188,7 @@ impl Rooms {
             }
         }
         for ((origin, boot), cache) in &mut local.again {
-            let record = state.nodes.get(origin);
+            let record = state.node(*origin);
             let has_it_still =
                 record.is_some_and(|record| record.boot == *boot && !record.state.is_lost());
             if gives_all || *origin == former || !has_it_still {
@@ -236,7 +236,8 @@ impl Rooms {
             revision: self.revision.0,
             has: has.collect(),
         };
-        for (node, record) in self.state.nodes.iter() {
+        for record in self.state.nodes_around(name, former) {
+            let node = &record.id;
             let is_meant = match why {
                 Why::Back(back) => *node == back,
                 Why::Moved(_) | Why::Lost(_) => *node != self.node,
@@ -292,13 +293,13 @@ impl Rooms {
     /// it from here. A node may have been gone for a while before the log says so.
     pub(super) fn replay_forgotten(&mut self, now: Instant, node: NodeId, before: &State) {
         let state = Arc::clone(&self.state);
-        let Some(known) = before.nodes.get(&node) else {
+        let Some(known) = before.node(node) else {
             return;
         };
         if node == self.node {
             return;
         }
-        let record = state.nodes.get(&node);
+        let record = state.node(node);
         match record.filter(|record| record.boot == known.boot) {
             Some(record) if known.state.is_lost() => {
                 if !record.state.is_lost() {
@@ -436,12 +437,12 @@ fn is_for(message: &DataOut, to: &Participant) -> bool {
 
 /// Whether a node asks for what its participants lack. Others are sent all of it.
 fn asks(state: &State, node: NodeId) -> bool {
-    let record = state.nodes.get(&node);
+    let record = state.node(node);
     record.is_some_and(|record| Formats::of(&record.version).mesh >= VERSION_OF_WANTED)
 }
 
 /// The start of a node that the state knows.
 pub(super) fn boot_of(state: &State, node: NodeId) -> BootId {
-    let record = state.nodes.get(&node);
+    let record = state.node(node);
     record.map(|record| record.boot).unwrap_or_default()
 }

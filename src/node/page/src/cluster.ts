@@ -2,6 +2,8 @@
 
 export interface ClusterNode {
   id: number;
+  /** `null` while the cluster has one region. */
+  region: string | null;
   client_url: string;
   role: string;
   alive: boolean;

@@ -136,19 +136,24 @@ function wire(room: Room): void {
 
 function show(view: ClusterView): void {
   const kill = view.mode === 'demo';
-  element('leader').textContent =
-    view.leader === null ? 'no leader' : `leader: node ${view.leader}, term ${view.term}`;
+  const place = (id: number) => {
+    const region = view.nodes.find((node) => node.id === id)?.region;
+    return region ? `${region}, node ${id}` : `node ${id}`;
+  };
+  const regions = new Set(view.nodes.map((node) => node.region)).size;
+  const leader = view.leader === null ? 'no leader' : `leader: node ${view.leader}, term ${view.term}`;
+  element('leader').textContent = regions > 1 ? `${regions} regions, each with its own leader` : leader;
   const rows = view.nodes.map((node) => {
     const row = document.createElement('tr');
     row.classList.toggle('dead', !node.alive);
-    for (const text of [`node ${node.id}`, node.role, String(node.participants)]) {
+    for (const text of [place(node.id), node.role, String(node.participants)]) {
       row.insertCell().textContent = text;
     }
     const cell = row.insertCell();
     if (kill) {
       const button = document.createElement('button');
       button.className = 'kill';
-      button.textContent = 'kill';
+      button.textContent = regions === view.nodes.length ? 'kill region' : 'kill';
       button.disabled = !node.alive;
       button.addEventListener('click', () => {
         log(`killing node ${node.id}`);
@@ -163,25 +168,25 @@ function show(view: ClusterView): void {
 
   const routes = (view.room?.routes ?? []).map((route) => {
     const row = document.createElement('tr');
-    for (const text of [route.track, `node ${route.from}`, `node ${route.to}`]) {
+    for (const text of [route.track, place(route.from), place(route.to)]) {
       row.insertCell().textContent = text;
     }
     return row;
   });
   element('routes').replaceChildren(...routes);
   for (const participant of view.room?.participants ?? []) {
-    tiles.setWhere(participant.identity, `node ${participant.node}`);
+    tiles.setWhere(participant.identity, place(participant.node));
   }
 
   const wanted = nodeSelect.value || query.get('node') || '';
   const options = [new Option('nearest (this URL)', '')];
   for (const node of view.nodes) {
-    options.push(new Option(`node ${node.id}`, node.client_url));
+    options.push(new Option(place(node.id), node.client_url));
   }
   const before = [...nodeSelect.options].map((option) => option.value).join();
   if (before !== options.map((option) => option.value).join()) {
     nodeSelect.replaceChildren(...options);
-    const choice = options.find((option) => option.value === wanted || option.text === `node ${wanted}`);
+    const choice = options.find((option) => option.value === wanted || option.text === place(Number(wanted)));
     nodeSelect.value = choice?.value ?? '';
   }
 }

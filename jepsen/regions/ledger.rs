@@ -1,0 +1,78 @@
+//! Rising numbers, written into a room's metadata through the region that fails.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use testkit::room_service::call;
+use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
+
+use crate::api::{Answer, Api};
+use crate::clock::{Ms, now_ms};
+
+/// How long the writer runs before a fault.
+const LEAD: Duration = Duration::from_millis(1500);
+
+/// The running writer.
+pub(super) struct Ledger {
+    /// The writer ends when this is dropped.
+    _alive: Arc<()>,
+    writer: JoinHandle<Acknowledged>,
+}
+
+/// The numbers that the API acknowledged, each with the time of the answer.
+pub(super) struct Acknowledged {
+    room: String,
+    writes: Vec<(u64, Ms)>,
+}
+
+impl Ledger {
+    /// Creates a room at the node with this URL, and returns when the writer has run for a moment.
+    pub(super) async fn start(url: &str, round: usize) -> Result<Self> {
+        let room = format!("ledger-{round}");
+        block_in_place(|| call(url, "CreateRoom", &room, &json!({ "name": room })))?;
+        let _alive = Arc::new(());
+        let (api, alive) = (Api::new(url), Arc::downgrade(&_alive));
+        let writer = spawn_blocking(move || {
+            let mut writes = Vec::new();
+            for number in (1_u64..).take_while(|_| alive.strong_count() > 0) {
+                let body = json!({ "room": room, "metadata": number.to_string() });
+                if let Answer::Done(_) = api.call("UpdateRoomMetadata", &room, &body) {
+                    writes.push((number, now_ms()));
+                }
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            Acknowledged { room, writes }
+        });
+        tokio::time::sleep(LEAD).await;
+        Ok(Self { _alive, writer })
+    }
+
+    /// The write under way is the last one.
+    pub(super) fn stop_soon(self) -> JoinHandle<Acknowledged> {
+        self.writer
+    }
+}
+
+impl Acknowledged {
+    /// Fails unless the node at `url` has the last write that was acknowledged before `by`.
+    pub(super) fn check(&self, url: &str, by: Ms) -> Result<()> {
+        let last = self.writes.iter().rfind(|(_, at)| *at < by);
+        let (wanted, _) = last.context("no write was acknowledged before the fault")?;
+        let rooms = call(
+            url,
+            "ListRooms",
+            &self.room,
+            &json!({ "names": [self.room] }),
+        )?;
+        let found = rooms["rooms"][0]["metadata"]
+            .as_str()
+            .and_then(|text| text.parse().ok());
+        ensure!(
+            found >= Some(*wanted),
+            "write {wanted} was acknowledged, but it has {found:?}"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! What the clients saw of a region's failure, held against the promises of `docs/regions.md`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::Result;
+use serde::Serialize;
+
+use super::Fault;
+use crate::clock::Ms;
+use crate::failover::agents::{Kind, Media};
+use crate::failover::judge::{Judgement, Path as Way, Spread};
+use crate::say;
+
+/// Messages that a failing region took this shortly before its end may be lost.
+const LOSS_WINDOW: Ms = 300.0;
+
+/// One fault.
+#[derive(Serialize)]
+pub(super) struct Round {
+    fault: Fault,
+    /// From a client's arrival in its new region until it and the witnesses get each other's media.
+    time_to_media_ms: Vec<(Kind, Media, Ms)>,
+    pub(super) violations: Vec<String>,
+    judgement: Judgement,
+}
+
+impl Round {
+    pub(super) fn of(fault: Fault, judgement: Judgement) -> Self {
+        let mut time_to_media_ms = Vec::new();
+        for client in &judgement.returns {
+            for media in Media::ALL {
+                let gaps = judgement.gaps.iter().filter(|gap| {
+                    gap.media == media
+                        && matches!(gap.path, Way::HitToOthers | Way::OthersToHit)
+                        && [&gap.from, &gap.to].contains(&&client.identity)
+                });
+                // A region that still runs serves until the client has moved: then the gap itself counts.
+                let times = gaps.filter_map(|gap| {
+                    let before_arrival = (client.knocked_ms? - gap.begins_ms).max(0.0);
+                    Some((gap.ms + media.cadence_ms() - before_arrival).max(0.0))
+                });
+                time_to_media_ms.extend(times.reduce(Ms::max).map(|ms| (client.kind, media, ms)));
+            }
+        }
+        Self {
+            fault,
+            time_to_media_ms,
+            violations: violations(fault, &judgement),
+            judgement,
+        }
+    }
+
+    pub(super) fn line(&self) -> String {
+        let times = self.time_to_media_ms.iter();
+        let times: Vec<_> = times
+            .map(|(kind, media, ms)| format!("{} {media:?} {ms:.0}", kind.name()))
+            .collect();
+        let longest = self
+            .judgement
+            .gaps
+            .iter()
+            .map(|gap| gap.ms)
+            .fold(0.0, Ms::max);
+        let counts = &self.judgement.counts;
+        format!(
+            "{:?}: ms to media [{}], longest gap {longest:.0} ms, {} new joins, {} messages lost; violated: {:?}",
+            self.fault,
+            times.join(", "),
+            counts.full_reconnects,
+            counts.messages_lost,
+            self.violations
+        )
+    }
+}
+
+fn violations(fault: Fault, judgement: &Judgement) -> Vec<String> {
+    let client = |identity: &String| {
+        judgement
+            .returns
+            .iter()
+            .find(|client| client.identity == *identity)
+    };
+    // An SDK that joins anew reports to its own user that all others left, and forgets its messages.
+    let joined_anew = |identity: &String| client(identity).is_some_and(|client| client.joins > 0);
+    let is_loss = matches!(fault, Fault::Kill | Fault::KillLate | Fault::Cut);
+    let mut found = Vec::new();
+    for (identity, event) in &judgement.events {
+        let is_of_others = [
+            "participant_connected",
+            "participant_disconnected",
+            "track_unpublished",
+        ]
+        .contains(&&*event.name);
+        if event.name == "disconnected" || is_of_others && !joined_anew(identity) {
+            found.push(format!("{identity} saw {} of {:?}", event.name, event.who));
+        }
+    }
+    let lost = judgement.lost.iter().filter(|lost| {
+        let is_in_window =
+            is_loss && client(&lost.from).is_some() && (-LOSS_WINDOW..=0.0).contains(&lost.sent_ms);
+        !is_in_window && !joined_anew(&lost.from) && !joined_anew(&lost.to)
+    });
+    let counts = &judgement.counts;
+    for (count, what) in [
+        (counts.participants_lost, "participants lost"),
+        (counts.tracks_lost, "tracks lost"),
+        (counts.messages_duplicated, "messages duplicated"),
+        (lost.count(), "messages lost"),
+        (
+            if is_loss { 0 } else { counts.full_reconnects },
+            "new joins",
+        ),
+    ] {
+        found.extend((count > 0).then(|| format!("{count} {what}")));
+    }
+    if fault == Fault::KillLate && counts.full_reconnects == 0 {
+        found.push("no client joined anew, so the round proves nothing".to_owned());
+    }
+    found
+}
+
+/// Writes the rounds to a file and prints their table. Returns what broke a promise.
+pub(super) fn conclude(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
+    if let Some(folder) = file.parent() {
+        std::fs::create_dir_all(folder)?;
+    }
+    std::fs::write(file, serde_json::to_vec(rounds)?)?;
+    let mut rows: BTreeMap<_, [Vec<Ms>; 2]> = BTreeMap::new();
+    let mut violations = Vec::new();
+    for (number, round) in rounds.iter().enumerate() {
+        for (kind, media, ms) in &round.time_to_media_ms {
+            rows.entry((round.fault, *kind)).or_default()[*media as usize].push(*ms);
+        }
+        violations.extend(
+            round
+                .violations
+                .iter()
+                .map(|what| format!("round {number}, {:?}: {what}", round.fault)),
+        );
+    }
+    say(
+        "\n| fault | SDK | rounds | audio, median | audio, worst | video, median | video, worst |\n|---|---|---|---|---|---|---|",
+    );
+    for ((fault, kind), times) in rows {
+        if let [Some(audio), Some(video)] = times.map(Spread::of) {
+            say(&format!(
+                "| {fault:?} | {} | {} | {:.0} ms | {:.0} ms | {:.0} ms | {:.0} ms |",
+                kind.name(),
+                audio.n,
+                audio.p50,
+                audio.max,
+                video.p50,
+                video.max
+            ));
+        }
+    }
+    Ok(violations)
+}

@@ -1,0 +1,217 @@
+//! A leader's copy of another region's export, and the imports that bring the log up to it.
+//!
+//! ```text
+//! feed ─ batches ─► Mirror ─ records that would change the state ─► Import ─► this region's log
+//! ```
+//! The copy is in memory only. A new leader asks for the whole export, and writes only what differs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use flotilla_model::State;
+use flotilla_model::encoding::encoded_len;
+use flotilla_model::export::{Batch, Key, Record};
+use flotilla_model::id::{NodeId, Region, Revision, UnixMillis};
+use flotilla_model::region::{Founding, Import};
+use thiserror::Error;
+
+/// Bytes after which an import takes no further record. Larger entries delay joins.
+const IMPORT_BYTES: usize = 256 * 1024;
+/// How often records that have lost are tried again: the winner may have left meanwhile.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Why a batch was not taken.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum BatchError {
+    /// A batch is missing. The feed has to be opened again.
+    #[error("the feed has a gap: it continues after revision {after}, but {known} came last")]
+    Gap {
+        /// Where the batch starts.
+        after: Revision,
+        /// Where the copy is.
+        known: Revision,
+    },
+    /// Another Raft group uses the region's name.
+    #[error(
+        "the feed is of a group that node {} founded in term {}, which is not the region's present one: \
+         empty the data folders of that group and let its nodes join again", .0.node, .0.term
+    )]
+    OtherGroup(Founding),
+    /// The exporting region has lost a part of its log.
+    #[error(
+        "the feed is at revision {revision}, but {imported} is imported: if the region was restored from a backup, \
+         remove it and let its nodes join again"
+    )]
+    Behind {
+        /// Where the batch ends.
+        revision: Revision,
+        /// What this region's log has.
+        imported: Revision,
+    },
+}
+
+/// The copy of one region's export.
+#[derive(Debug)]
+pub struct Mirror {
+    region: Region,
+    founding: Founding,
+    revision: Revision,
+    changed: Revision,
+    records: BTreeMap<Key, Record>,
+    /// Keys that have not been compared with the state since they changed.
+    pending: BTreeSet<Key>,
+    retry_at: Option<Instant>,
+}
+
+impl Mirror {
+    /// An empty copy.
+    #[must_use]
+    pub fn new(region: Region, founding: Founding) -> Self {
+        Self {
+            region,
+            founding,
+            revision: Revision(0),
+            changed: Revision(0),
+            records: BTreeMap::new(),
+            pending: BTreeSet::new(),
+            retry_at: None,
+        }
+    }
+
+    /// Revision after which a feed continues this copy.
+    #[must_use]
+    pub const fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Takes the next batch of the feed.
+    ///
+    /// # Errors
+    /// The batch does not continue the copy, which stays as it was.
+    pub fn take(&mut self, now: Instant, batch: Batch, state: &State) -> Result<(), BatchError> {
+        if batch.founding != self.founding {
+            return Err(BatchError::OtherGroup(batch.founding));
+        }
+        let imported = state.regions.imported(&self.region);
+        if batch.revision < imported {
+            return Err(BatchError::Behind {
+                revision: batch.revision,
+                imported,
+            });
+        }
+        if batch.after == Revision(0) {
+            self.records.clear();
+            self.compare_all(state);
+        } else if batch.after != self.revision {
+            return Err(BatchError::Gap {
+                after: batch.after,
+                known: self.revision,
+            });
+        }
+        (self.revision, self.changed) = (batch.revision, batch.changed);
+        for key in batch.withdrawn {
+            self.records.remove(&key);
+            self.pending.insert(key);
+        }
+        for record in batch.records {
+            if let Record::Participant(room, ..) = &record {
+                // The room may have closed here.
+                self.pending.insert(Key::Room(room.clone()));
+            }
+            self.pending.insert(record.key());
+            self.records.insert(record.key(), record);
+        }
+        // Only a batch proves that the copy is fresh. An old one would bring back participants that are gone.
+        if self.retry_at.is_none_or(|at| at <= now) {
+            self.retry_at = Some(now + RETRY_INTERVAL);
+            let lost = self
+                .records
+                .keys()
+                .filter(|key| may_have_lost(state, &self.region, key));
+            self.pending.extend(lost.cloned());
+        }
+        Ok(())
+    }
+
+    /// Compares everything again. To be called when the outcome of an import is not known.
+    pub fn compare_all(&mut self, state: &State) {
+        let nodes = state.nodes_in(&self.region).map(|node| Key::Node(node.id));
+        let participants = state.imported_from(&self.region);
+        let participants =
+            participants.map(|(room, p)| Key::Participant(room.clone(), p.identity.clone()));
+        self.pending.extend(
+            self.records
+                .keys()
+                .cloned()
+                .chain(nodes)
+                .chain(participants),
+        );
+    }
+
+    /// What to propose next; `None` if the state is up to date. `state` has the former import in it,
+    /// and `at` is the log's time.
+    pub fn next_import(&mut self, at: UnixMillis, state: &State) -> Option<Import> {
+        let mut trial = state.clone();
+        let (mut records, mut withdrawn, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < IMPORT_BYTES
+            && let Some(key) = self.pending.pop_first()
+        {
+            let record = self
+                .records
+                .get(&key)
+                .filter(|_| !self.is_in_deleted_room(&trial, &key));
+            if trial.try_import(at, &self.region, &key, record) {
+                bytes += encoded_len(&(&key, record));
+                match record {
+                    Some(record) => records.push(record.clone()),
+                    None => withdrawn.push(key),
+                }
+            }
+        }
+        let is_behind = state.regions.imported(&self.region) < self.changed;
+        (bytes > 0 || is_behind).then(|| Import {
+            region: self.region.clone(),
+            founding: self.founding.clone(),
+            revision: self.revision,
+            is_complete: self.pending.is_empty(),
+            records,
+            withdrawn,
+        })
+    }
+
+    /// Nodes that are not imported because another region uses their ids.
+    pub fn duplicate_nodes<'a>(&'a self, state: &'a State) -> impl Iterator<Item = NodeId> {
+        let others = state.all_nodes().filter(|node| node.region != self.region);
+        others
+            .map(|node| node.id)
+            .filter(|id| self.records.contains_key(&Key::Node(*id)))
+    }
+
+    /// Whether a participant's room is deleted, which the exporting region does not know yet.
+    fn is_in_deleted_room(&self, state: &State, key: &Key) -> bool {
+        let Key::Participant(room, _) = key else {
+            return false;
+        };
+        state.deleted_up_to(room).is_some_and(|deleted| {
+            let header = self.records.get(&Key::Room(room.clone()));
+            matches!(header, Some(Record::Room(header)) if header.created_at <= deleted)
+        })
+    }
+}
+
+fn may_have_lost(state: &State, region: &Region, key: &Key) -> bool {
+    match key {
+        Key::Participant(room, identity) => {
+            let present = state
+                .rooms
+                .get(room)
+                .and_then(|room| room.participants.get(identity));
+            present.is_none_or(|present| !present.presence.is_from(region))
+        }
+        Key::Node(_) | Key::Room(_) => true,
+        Key::Region(_) | Key::Report | Key::Tombstone(_) | Key::Revocation(..) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests;

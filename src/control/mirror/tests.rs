@@ -1,0 +1,447 @@
+//! Regions that import each other: single cases, and any commands in any order.
+
+use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
+use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
+use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::fixture::{create, join, join_of, leave, publish, track};
+use flotilla_model::limit::SEAT_MS;
+use flotilla_model::participant::LeaveReason;
+use flotilla_model::region::{RegionCommand, RegionStatus, Report};
+use proptest::prelude::*;
+
+use super::*;
+use crate::fixture::regions::Site;
+use crate::nearest::nearest;
+
+fn export(site: &Site) -> Batch {
+    site.state
+        .export_since(&State::default())
+        .expect("has regions")
+}
+
+/// Returns the entries that the import took.
+fn tell(sites: &mut [Site], from: usize, to: usize) -> usize {
+    let (name, batch) = (sites[from].name.clone(), export(&sites[from]));
+    sites[to]
+        .import(Instant::now(), &name, batch)
+        .expect("is taken")
+}
+
+/// Imports until nothing changes any more, which must come soon.
+fn settle(sites: &mut [Site]) {
+    let count = sites.len();
+    let pairs = (0..count * count).map(|pair| (pair / count, pair % count));
+    let pairs: Vec<_> = pairs.filter(|(from, to)| from != to).collect();
+    let is_calm = (0..8).any(|_| {
+        pairs
+            .iter()
+            .map(|(from, to)| tell(sites, *from, *to))
+            .sum::<usize>()
+            == 0
+    });
+    assert!(is_calm, "the regions go on writing");
+}
+
+fn three() -> Vec<Site> {
+    let mut sites = Site::cluster(3);
+    settle(&mut sites);
+    sites
+}
+
+/// Participant `a` of room `r` is at node 1, and all regions know.
+fn call() -> Vec<Site> {
+    let mut sites = three();
+    sites[0].done(join("r", "a", 1));
+    settle(&mut sites);
+    sites
+}
+
+fn departures(site: &Site) -> usize {
+    let events = site.events.iter();
+    events
+        .filter(|event| {
+            matches!(
+                event,
+                Event::Room {
+                    change: RoomEvent::ParticipantLeft { .. },
+                    ..
+                }
+            )
+        })
+        .count()
+}
+
+fn metadata(text: &str) -> Command {
+    Command::SetRoomMetadata {
+        room: "r".into(),
+        metadata: text.to_owned(),
+    }
+}
+
+fn rename(identity: &str, name: &str) -> Command {
+    let update = ParticipantUpdate {
+        name: Some(name.to_owned()),
+        ..ParticipantUpdate::default()
+    };
+    Command::UpdateParticipant {
+        room: "r".into(),
+        identity: identity.into(),
+        update,
+    }
+}
+
+fn status(region: &str, term: u32, status: RegionStatus) -> RegionCommand {
+    RegionCommand::SetStatus {
+        region: region.into(),
+        term,
+        status,
+    }
+}
+
+fn refusal(site: &mut Site, command: impl Into<Command>) -> String {
+    site.apply(command)
+        .result
+        .expect_err("is refused")
+        .to_string()
+}
+
+#[test]
+fn a_third_region_sees_no_departure_whichever_export_of_a_move_comes_first() {
+    for order in [[0, 1], [1, 0]] {
+        let mut sites = call();
+        assert!(sites[1].resume("r", "a", NodeId(12)));
+        tell(&mut sites, 1, 0);
+        order
+            .into_iter()
+            .for_each(|from| _ = tell(&mut sites, from, 2));
+        for site in &sites {
+            assert_eq!(site.participant("r", "a").map(|a| a.home), Some(NodeId(12)));
+            assert_eq!(departures(site), 0);
+        }
+    }
+}
+
+#[test]
+fn only_the_serving_region_changes_a_participant() {
+    let mut sites = call();
+    assert_eq!(
+        sites[1].state.serving_region(&rename("a", "x")),
+        Some(&"r0".into())
+    );
+    assert_eq!(
+        sites[1].apply(rename("a", "x")).result,
+        Err(Rejection::StaleEpoch)
+    );
+    // Sessions read data blobs with an update that changes nothing.
+    sites[1].done(rename("a", ""));
+}
+
+#[test]
+fn a_later_join_wins_even_with_a_clock_that_is_behind() {
+    let mut sites = call();
+    sites[1].clock.0 -= 30_000;
+    sites[1].done(Command::Join(Box::new(Join {
+        sid: "PA_0".into(),
+        ..join_of("r", "a", 11)
+    })));
+    settle(&mut sites);
+    assert!(sites.iter().all(|site| {
+        site.participant("r", "a")
+            .is_some_and(|a| a.sid == "PA_0".into())
+    }));
+}
+
+#[test]
+fn of_two_writes_apart_the_later_wins_and_the_other_is_listed() {
+    let mut sites = call();
+    sites[0].done(metadata("seen by all"));
+    settle(&mut sites);
+    sites[0].done(metadata("earlier"));
+    sites[1].clock.0 += 50;
+    sites[1].done(metadata("later"));
+    settle(&mut sites);
+    assert!(
+        sites
+            .iter()
+            .all(|site| site.state.rooms[&"r".into()].metadata == "later")
+    );
+    let listed = |site: &Site| {
+        site.state
+            .regions
+            .conflicts
+            .iter()
+            .map(|lost| lost.value.clone())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(listed(&sites[0]), ["earlier"]);
+    assert!(listed(&sites[1]).is_empty());
+}
+
+#[test]
+fn a_deleted_room_stays_deleted_and_its_name_is_free() {
+    let mut sites = call();
+    sites[0].done(join("r", "unseen", 1));
+    sites[1].done(Command::DeleteRoom { room: "r".into() });
+    sites[1].done(Command::CreateRoom(CreateRoom {
+        sid: "RM_second".into(),
+        ..create("r")
+    }));
+    tell(&mut sites, 0, 1);
+    assert!(sites[1].participant("r", "unseen").is_none());
+    settle(&mut sites);
+    for room in sites.iter().map(|site| &site.state.rooms[&"r".into()]) {
+        assert_eq!(
+            (room.sid.as_str(), room.participants.len()),
+            ("RM_second", 0)
+        );
+    }
+}
+
+#[test]
+fn a_feed_with_a_gap_an_old_revision_or_another_group_is_refused() {
+    let mut sites = call();
+    let (now, name, old) = (Instant::now(), sites[0].name.clone(), export(&sites[0]));
+    sites[0].done(join("r", "b", 1));
+    let between = sites[0].state.clone();
+    sites[0].done(join("r", "c", 1));
+    let gap = sites[0].state.export_since(&between).expect("has regions");
+    assert!(matches!(
+        sites[1].import(now, &name, gap),
+        Err(BatchError::Gap { .. })
+    ));
+    assert!(sites[1].participant("r", "c").is_none());
+    tell(&mut sites, 0, 1);
+    assert!(matches!(
+        sites[1].import(now, &name, old),
+        Err(BatchError::Behind { .. })
+    ));
+    let mut other = export(&sites[0]);
+    other.founding.term = 0;
+    assert!(matches!(
+        sites[1].import(now, &name, other),
+        Err(BatchError::OtherGroup(_))
+    ));
+    assert_eq!(sites[1].shared_view(), sites[0].shared_view());
+}
+
+#[test]
+fn a_large_export_takes_several_entries_and_a_new_leader_writes_none() {
+    let mut sites = three();
+    for number in 0..10 {
+        let metadata = "x".repeat(IMPORT_BYTES / 2);
+        sites[0].done(Command::Join(Box::new(Join {
+            metadata,
+            ..join_of("r", &number.to_string(), 1)
+        })));
+    }
+    assert_eq!(tell(&mut sites, 0, 1), 5);
+    sites[1].mirrors.clear();
+    assert_eq!(tell(&mut sites, 0, 1), 0);
+}
+
+#[test]
+fn two_operators_that_fail_each_others_region_close_none() {
+    let mut sites = Site::cluster(2);
+    sites[0].done(status("r1", 1, RegionStatus::Failed));
+    sites[1].done(status("r0", 1, RegionStatus::Failed));
+    settle(&mut sites);
+    assert!(
+        sites.iter().all(
+            |site| site.state.regions.serving().count() == 0 && !site.state.regions.is_closed()
+        )
+    );
+    assert_eq!(
+        refusal(&mut sites[0], status("r0", 1, RegionStatus::Serving)),
+        "region r0 is in term 2, not 1"
+    );
+    sites[0].done(status("r0", 2, RegionStatus::Serving));
+    settle(&mut sites);
+    assert!(sites[1].state.regions.is_closed());
+}
+
+#[test]
+fn a_node_id_counts_in_one_region_only() {
+    let mut sites = three();
+    let taken = Command::PutNode(sites[1].node(NodeId(1)));
+    assert!(refusal(&mut sites[1], taken).starts_with("node id 1 is in use in region r0"));
+    // Two regions take one id while they do not hear each other.
+    for site in &mut sites[..2] {
+        site.done(Command::PutNode(site.node(NodeId(99))));
+    }
+    sites[0].done(join("r", "a", 99));
+    settle(&mut sites);
+    let Site { state, mirrors, .. } = &sites[1];
+    assert_eq!(
+        mirrors[&"r0".into()]
+            .duplicate_nodes(state)
+            .collect::<Vec<_>>(),
+        [NodeId(99)]
+    );
+    assert!(sites[1].participant("r", "a").is_none());
+    sites[1].done(Command::RemoveNode { node: NodeId(99) });
+    settle(&mut sites);
+    assert!(sites[1].participant("r", "a").is_some());
+}
+
+#[test]
+fn a_seat_is_held_until_its_join_arrives_or_its_time_ends() {
+    let mut sites = call();
+    let seat = |identity: &str| RegionCommand::ReserveSeat {
+        room: "r".into(),
+        identity: identity.into(),
+        limit: 2,
+    };
+    sites[1].done(seat("b"));
+    sites[1].done(seat("a"));
+    assert_eq!(refusal(&mut sites[1], seat("c")), "room is full");
+    sites[2].done(join("r", "b", 21));
+    sites[2].done(leave("r", "b"));
+    tell(&mut sites, 2, 1);
+    sites[1].done(seat("c"));
+    assert_eq!(refusal(&mut sites[1], seat("d")), "room is full");
+    sites[1].clock.0 += SEAT_MS;
+    sites[1].done(seat("d"));
+}
+
+#[test]
+fn clients_of_a_lost_region_are_sent_to_the_next_closest() {
+    let mut sites = three();
+    for (site, network) in sites
+        .iter_mut()
+        .zip(["10.0.0.0/8", "10.1.0.0/16", "2001:db8::/32"])
+    {
+        let round_trips_ms = [("r0".into(), 90), ("r1".into(), 50), ("r2".into(), 30)].into();
+        site.done(RegionCommand::Report(Report {
+            networks: vec![network.to_owned()],
+            round_trips_ms,
+            ..Report::default()
+        }));
+    }
+    settle(&mut sites);
+    let order = |site: &Site, address: &str| {
+        let choices = nearest(&site.state.regions, address.parse().ok());
+        choices
+            .iter()
+            .map(|choice| choice.region.as_str())
+            .collect::<String>()
+    };
+    assert_eq!(order(&sites[0], "::ffff:10.1.2.3"), "r1r2r0");
+    assert_eq!(order(&sites[0], "2001:db8::1"), "r2r1r0");
+    assert_eq!(order(&sites[1], "192.0.2.1"), "r1r2r0");
+    sites[0].done(status("r1", 1, RegionStatus::Lost));
+    assert_eq!(order(&sites[0], "10.1.2.3"), "r2r0");
+}
+
+/// One command in a region, or an import into it. Refusals are part of the game.
+fn play(sites: &mut [Site], step: usize, (at, what, choice): (usize, u8, usize)) {
+    let identity = ["a", "b", "c"][choice % 3];
+    let site = &mut sites[at];
+    site.clock.0 += (choice * at) as u64;
+    let home = site.nodes[choice / 3 % 3];
+    let sid = site
+        .participant("r", identity)
+        .map_or("none".into(), |present| present.sid.clone());
+    let create = Some(CreateRoom {
+        sid: format!("RM_{step}").into(),
+        ..create("r")
+    });
+    let join = |sid| {
+        Box::new(Join {
+            sid,
+            create,
+            ..join_of("r", identity, home.0)
+        })
+    };
+    let leave = |reason| Command::Leave {
+        room: "r".into(),
+        identity: identity.into(),
+        sid: None,
+        reason,
+        revoke_before: None,
+    };
+    let command = match what {
+        0..=2 => Command::Join(join(format!("PA_{step}").into())),
+        3 => Command::Rejoin(join(sid)),
+        4 | 5 => {
+            site.resume("r", identity, home);
+            return;
+        }
+        6 => leave(LeaveReason::ClientInitiated),
+        7 => leave(LeaveReason::SignalClose),
+        8 => metadata(&step.to_string()),
+        9 => rename(identity, &step.to_string()),
+        10 if choice < 3 => Command::DeleteRoom { room: "r".into() },
+        10..=12 => {
+            let mut command = publish("r", identity, track(&format!("TR_{step}")));
+            if let Command::PublishTrack { sid: named, .. } = &mut command {
+                *named = sid;
+            }
+            command
+        }
+        13 => {
+            let tracks = (0..step)
+                .map(|step| (format!("TR_{step}").into(), (step + choice) % 2 == 0))
+                .collect();
+            Command::UpdateSubscriptions {
+                room: "r".into(),
+                identity: identity.into(),
+                tracks,
+            }
+        }
+        _ => {
+            tell(sites, (at + 1 + choice % 2) % 3, at);
+            return;
+        }
+    };
+    site.apply(command);
+}
+
+fn steps() -> impl Strategy<Value = Vec<(usize, u8, usize)>> {
+    prop::collection::vec((0..3_usize, 0..22_u8, 0..18_usize), 0..60)
+}
+
+proptest! {
+    #[test]
+    fn regions_agree_after_any_commands_and_imports(steps in steps()) {
+        let mut sites = three();
+        for (number, step) in steps.into_iter().enumerate() {
+            play(&mut sites, number, step);
+            let site = &sites[step.0];
+            let relays = |room: &_, track: &_| site.state.relays(room, track).into_owned();
+            prop_assert_eq!(site.check_routes(relays), Ok(()));
+        }
+        settle(&mut sites);
+        for site in &mut sites {
+            prop_assert_eq!(decode_snapshot(&encode_snapshot(&site.state)), Ok(site.state.clone()));
+            site.clock.0 += flotilla_model::limit::WITHDRAWN_MS;
+            site.done(Command::Expire);
+        }
+        settle(&mut sites);
+        prop_assert_eq!(sites[0].shared_view(), sites[1].shared_view());
+        prop_assert_eq!(sites[0].shared_view(), sites[2].shared_view());
+    }
+
+    #[test]
+    fn differences_add_up_to_the_whole_export(steps in steps()) {
+        let mut sites = three();
+        let mut sent = State::default();
+        let mut mirror = Mirror::new(sites[0].name.clone(), export(&sites[0]).founding);
+        for (number, step) in steps.into_iter().enumerate() {
+            play(&mut sites, number, step);
+            let batch = sites[0].state.export_since(&sent).expect("has regions");
+            sent = sites[0].state.clone();
+            prop_assert_eq!(mirror.take(Instant::now(), batch, &State::default()), Ok(()));
+            let whole = export(&sites[0]).records.into_iter().map(|record| (record.key(), record));
+            prop_assert_eq!(&mirror.records, &whole.collect());
+        }
+    }
+
+    #[test]
+    fn a_lost_region_moves_only_its_own_rooms(room in "[a-z]{1,8}", lost in 1..5_u8) {
+        let mut site = Site::cluster(5).swap_remove(0);
+        let (room, lost) = (room.into(), format!("r{lost}"));
+        let before = site.state.home_region(&room).cloned().expect("one serves");
+        site.done(status(&lost, 1, RegionStatus::Lost));
+        prop_assert_eq!(site.state.home_region(&room) == Some(&before), before.as_str() != lost);
+    }
+}

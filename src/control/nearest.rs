@@ -1,0 +1,58 @@
+//! Which regions a client should use, nearest first.
+
+use std::net::IpAddr;
+
+use flotilla_model::id::Region;
+use flotilla_model::region::{RegionStatus, Regions};
+use ipnet::IpNet;
+
+/// A region that takes clients.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Choice<'a> {
+    /// Its name.
+    pub region: &'a Region,
+    /// Where clients reach it.
+    pub url: &'a str,
+    /// Round trip from the client's own region, in milliseconds; `u32::MAX` if none was measured.
+    pub distance_ms: u32,
+}
+
+/// The open regions by their distance from a client's own region. That is the region with the longest
+/// network prefix that holds `address`. Without one it is this region, to which DNS has led the caller.
+#[must_use]
+pub fn nearest(regions: &Regions, address: Option<IpAddr>) -> Vec<Choice<'_>> {
+    let address = address.map(|address| address.to_canonical());
+    let matches = regions.reports.iter().flat_map(|(name, report)| {
+        let networks = report
+            .networks
+            .iter()
+            .filter_map(|text| text.parse::<IpNet>().ok());
+        networks.filter_map(move |net| net.contains(&address?).then_some((net.prefix_len(), name)))
+    });
+    let Some(origin) = matches.max().map(|(_, name)| name).or(regions.own_name()) else {
+        return Vec::new();
+    };
+    let round_trip = |from, to| regions.reports.get(from)?.round_trips_ms.get(to).copied();
+    let open = regions.present().filter(|(name, record)| {
+        if Some(*name) == regions.own_name() {
+            !regions.is_closed()
+        } else {
+            record.status == RegionStatus::Serving && !regions.is_silent(name)
+        }
+    });
+    let choices = open.filter_map(|(region, _)| {
+        let measured = round_trip(origin, region).or(round_trip(region, origin));
+        Some(Choice {
+            region,
+            url: &regions.reports.get(region)?.url,
+            distance_ms: if region == origin {
+                0
+            } else {
+                measured.unwrap_or(u32::MAX)
+            },
+        })
+    });
+    let mut choices: Vec<_> = choices.collect();
+    choices.sort_by_key(|choice| (choice.distance_ms, choice.region != origin));
+    choices
+}

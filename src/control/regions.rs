@@ -1,0 +1,168 @@
+//! What the leader of a region decides about regions: silence, the verdict, return and eviction.
+//!
+//! Each leader reports which regions it does not hear, and reports travel with the exports. A region
+//! is lost when a majority of all regions reports it. No call waits for that verdict: it only tells
+//! where new clients should go. `node/regions/lead.rs` runs this.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use flotilla_model::State;
+use flotilla_model::id::Region;
+use flotilla_model::region::{RegionCommand, RegionStatus, Regions, Report};
+
+/// How long the participants of a silent region have to come back in another one.
+pub const GRACE: Duration = Duration::from_secs(60);
+/// A longer time between two looks means that this process was stopped. It is not counted as silence.
+const PAUSE: Duration = Duration::from_secs(2);
+/// Least time between two changes of reported round trips.
+const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a leader has measured.
+#[derive(Clone, Debug, Default)]
+pub struct Observations {
+    /// When each region's feed last delivered a batch to this leader.
+    pub heard: BTreeMap<Region, Instant>,
+    /// The shortest present round trip to each region.
+    pub round_trips: BTreeMap<Region, Duration>,
+}
+
+/// The decisions of one leader.
+#[derive(Debug)]
+pub struct RegionJudge {
+    detection: Duration,
+    /// URL and networks of this region.
+    profile: Report,
+    /// Since when this leader has listened to each region without a pause.
+    listening: BTreeMap<Region, Instant>,
+    looked: Instant,
+    round_trips_at: Instant,
+    /// Since when this lost region is in contact again.
+    back_since: Option<Instant>,
+}
+
+impl RegionJudge {
+    /// For a node that leads from now on. A region is silent after `detection` without a batch.
+    #[must_use]
+    pub fn new(now: Instant, detection: Duration, profile: Report) -> Self {
+        Self {
+            detection,
+            profile,
+            listening: BTreeMap::new(),
+            looked: now,
+            round_trips_at: now,
+            back_since: None,
+        }
+    }
+
+    /// What to propose now. To be called several times a second.
+    pub fn look(&mut self, now: Instant, state: &State, seen: &Observations) -> Vec<RegionCommand> {
+        let regions = &state.regions;
+        let Some(own) = regions.own_name() else {
+            return Vec::new();
+        };
+        if now.saturating_duration_since(std::mem::replace(&mut self.looked, now)) > PAUSE {
+            self.listening.clear();
+        }
+        self.listening.retain(|name, _| state.region(name).is_ok());
+        let before = regions.reports.get(own).map(|report| &**report);
+        let mut report = Report {
+            round_trips_ms: self.round_trips(now, before, seen),
+            ..self.profile.clone()
+        };
+        let mut commands = Vec::new();
+        for (name, _) in regions.others() {
+            let listening = *self.listening.entry(name.clone()).or_insert(now);
+            let heard = seen.heard.get(name).filter(|heard| **heard >= listening);
+            let silence = now.saturating_duration_since(*heard.unwrap_or(&listening));
+            // A new leader begins with what the last one knew.
+            if silence >= self.detection || heard.is_none() && regions.is_silent(name) {
+                report.silent.insert(name.clone());
+            }
+            if silence >= self.detection + GRACE && state.participants_in(name) > 0 {
+                commands.push(RegionCommand::Evict(name.clone()));
+            }
+        }
+        if before == Some(&report) {
+            commands.extend(self.verdicts(now, regions, own, seen));
+        } else {
+            commands.push(RegionCommand::Report(report));
+        }
+        commands
+    }
+
+    fn verdicts(
+        &mut self,
+        now: Instant,
+        regions: &Regions,
+        own: &Region,
+        seen: &Observations,
+    ) -> Vec<RegionCommand> {
+        // The report of a region that is not heard may be old.
+        let is_heard = |name: &Region| {
+            let heard = seen.heard.get(name);
+            name == own
+                || heard.is_some_and(|at| now.saturating_duration_since(*at) < self.detection)
+        };
+        let witnesses: Vec<_> = regions
+            .reports
+            .iter()
+            .filter(|(name, _)| is_heard(name))
+            .collect();
+        let missing = |name| {
+            witnesses
+                .iter()
+                .filter(|(_, report)| report.silent.contains(name))
+                .count()
+        };
+        let count = regions.present().count();
+        let is_in_contact = (witnesses.len() - missing(own)) * 2 >= count;
+        let is_lost = regions
+            .records
+            .get(own)
+            .is_some_and(|own| own.status == RegionStatus::Lost);
+        self.back_since = (is_lost && is_in_contact).then(|| self.back_since.unwrap_or(now));
+        let is_back = self
+            .back_since
+            .is_some_and(|since| now >= since + self.detection);
+        let changes = regions.present().filter_map(|(name, record)| {
+            let status = match record.status {
+                RegionStatus::Serving if regions.is_silent(name) && missing(name) * 2 > count => {
+                    RegionStatus::Lost
+                }
+                RegionStatus::Lost if name == own && is_back => RegionStatus::Serving,
+                _ => return None,
+            };
+            Some(RegionCommand::SetStatus {
+                region: name.clone(),
+                term: record.term,
+                status,
+            })
+        });
+        changes.collect()
+    }
+
+    /// The reported round trips, with those that are new or have clearly changed.
+    fn round_trips(
+        &mut self,
+        now: Instant,
+        before: Option<&Report>,
+        seen: &Observations,
+    ) -> BTreeMap<Region, u32> {
+        let mut all = before
+            .map(|report| report.round_trips_ms.clone())
+            .unwrap_or_default();
+        let is_due = now >= self.round_trips_at;
+        if is_due {
+            self.round_trips_at = now + ROUND_TRIP_INTERVAL;
+        }
+        for (name, measured) in &seen.round_trips {
+            let measured = u32::try_from(measured.as_millis()).unwrap_or(u32::MAX);
+            let known = all.entry(name.clone()).or_insert(measured);
+            if is_due && known.abs_diff(measured) > 5 + *known / 8 {
+                *known = measured;
+            }
+        }
+        all
+    }
+}

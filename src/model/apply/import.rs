@@ -1,0 +1,487 @@
+//! Merges records of another region into this region's state.
+//!
+//! Each step returns whether it changed the state. A record that loses, or that is known, changes
+//! nothing. So regions that have seen the same exports agree, in whatever order they saw them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::edit::Edit;
+use super::subscription::permission_changes;
+use super::{Context, State};
+use crate::cluster::Node;
+use crate::command::Rejection;
+use crate::event::{Event, RoomEvent};
+use crate::export::{Key, Record, RoomHeader};
+use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis};
+use crate::limit;
+use crate::participant::{LeaveReason, Participant, Presence};
+use crate::permission::Revocation;
+use crate::region::{Conflict, Import, Stamp, Subject, Tombstone};
+use crate::room::Room;
+
+impl State {
+    pub(super) fn import(
+        &mut self,
+        context: &mut Context<'_>,
+        import: &Import,
+    ) -> Result<(), Rejection> {
+        let Import {
+            region, revision, ..
+        } = import;
+        let founding = &self.region(region)?.founding;
+        if *founding != import.founding || self.regions.own_name() == Some(region) {
+            return Err(Rejection::RegionRefused(format!(
+                "region {region} was founded by node {} in term {}, but the export is of node {} in term {}",
+                founding.node, founding.term, import.founding.node, import.founding.term
+            )));
+        }
+        let mut cursor = self
+            .regions
+            .cursors
+            .get(region)
+            .copied()
+            .unwrap_or_default();
+        if *revision < cursor.begun {
+            return Err(Rejection::RegionRefused(format!(
+                "revision {revision} of region {region} is older than revision {}, which is imported",
+                cursor.begun
+            )));
+        }
+        cursor.begun = *revision;
+        if import.is_complete {
+            cursor.complete = *revision;
+        }
+        self.regions.cursors.insert(region.clone(), cursor);
+        for record in &import.records {
+            self.import_record(context, region, record);
+        }
+        for key in &import.withdrawn {
+            self.withdraw(context, region, key);
+        }
+        Ok(())
+    }
+
+    /// Imports one record, or its withdrawal, outside the log. Returns whether it changed anything.
+    /// A leader tries records on a copy of its state, and proposes only those that do.
+    pub fn try_import(
+        &mut self,
+        at: UnixMillis,
+        region: &Region,
+        key: &Key,
+        record: Option<&Record>,
+    ) -> bool {
+        let mut context = Context {
+            at,
+            events: &mut Vec::new(),
+        };
+        match record {
+            Some(record) => self.import_record(&mut context, region, record),
+            None => self.withdraw(&mut context, region, key),
+        }
+    }
+
+    fn import_record(&mut self, context: &mut Context<'_>, from: &Region, record: &Record) -> bool {
+        // An earlier record of the same import may have removed the region.
+        if self.region(from).is_err() {
+            return false;
+        }
+        match record {
+            Record::Region(region, record) => self.merge_region(context, region, record),
+            Record::Report(report) => {
+                let before = self
+                    .regions
+                    .reports
+                    .insert(from.clone(), Arc::clone(report));
+                before.as_ref() != Some(report)
+            }
+            Record::Node(node) => node.region == *from && self.import_node(context, node),
+            Record::Tombstone(subject, tombstone) => {
+                self.import_tombstone(context, subject, *tombstone)
+            }
+            Record::Revocation(room, identity, revocation) => {
+                self.import_revocation(context, (room, identity), *revocation)
+            }
+            Record::Room(header) => self.import_room(context, header),
+            Record::Participant(room, participant, presence, data_blobs) => {
+                let participant = Participant {
+                    presence: Presence {
+                        imported_from: Some(from.clone()),
+                        ..*presence
+                    },
+                    data_blobs: data_blobs.clone(),
+                    // The serving region meets that deadline.
+                    activate_by: None,
+                    ..Participant::clone(participant)
+                };
+                self.import_participant(context, from, room, participant)
+            }
+        }
+    }
+
+    fn withdraw(&mut self, context: &mut Context<'_>, from: &Region, key: &Key) -> bool {
+        match key {
+            Key::Node(node) => self.withdraw_node(context, from, *node),
+            // Without a tombstone it has moved to a third region, whose export is still on its way.
+            Key::Participant(room, identity) => {
+                let is_news = self.present(room, identity).is_ok_and(|(_, present)| {
+                    present.presence.is_from(from) && present.activate_by.is_none()
+                });
+                if is_news {
+                    let by = context.at.after(limit::WITHDRAWN_MS);
+                    let mut edit = self.edit(room, context.at);
+                    edit.participant_unseen(identity, |present| present.activate_by = Some(by));
+                    edit.finish(context);
+                }
+                is_news
+            }
+            // These end by their own deadlines, or never.
+            Key::Region(_)
+            | Key::Report
+            | Key::Tombstone(_)
+            | Key::Revocation(..)
+            | Key::Room(_) => false,
+        }
+    }
+
+    /// A node whose id is known in another region is left out, and so are its participants.
+    pub(super) fn import_node(&mut self, context: &mut Context<'_>, node: &Arc<Node>) -> bool {
+        let known = self.node(node.id);
+        if known.is_some_and(|known| known == node || known.region != node.region) {
+            return false;
+        }
+        self.regions.nodes.insert(node.id, Arc::clone(node));
+        context.events.push(Event::NodeChanged(node.id));
+        true
+    }
+
+    pub(super) fn withdraw_node(
+        &mut self,
+        context: &mut Context<'_>,
+        from: &Region,
+        id: NodeId,
+    ) -> bool {
+        let is_known = self
+            .regions
+            .nodes
+            .get(&id)
+            .is_some_and(|node| node.region == *from);
+        if is_known {
+            self.regions.nodes.remove(&id);
+            context.events.push(Event::NodeRemoved(id));
+        }
+        is_known
+    }
+
+    fn import_tombstone(
+        &mut self,
+        context: &mut Context<'_>,
+        subject: &Subject,
+        tombstone: Tombstone,
+    ) -> bool {
+        if tombstone.until <= context.at || !self.put_tombstone(subject, tombstone) {
+            return false;
+        }
+        let (Subject::Room(name) | Subject::Session { room: name, .. }) = subject;
+        let Subject::Session {
+            identity,
+            sid,
+            term,
+            ..
+        } = subject
+        else {
+            if self
+                .rooms
+                .get(name)
+                .is_some_and(|room| room.created_at <= tombstone.created_at)
+            {
+                self.close_room(context, name, tombstone.reason);
+            }
+            return true;
+        };
+        if let Ok((_, present)) = self.session(name, identity, sid) {
+            if term.is_none_or(|term| term == present.epoch.term()) {
+                self.remove_participant(context, name, identity, tombstone.reason);
+            }
+            return true;
+        }
+        // The participant came and went between two imports.
+        self.regions.seats.remove(&(name.clone(), identity.clone()));
+        let room = self.rooms.get(name);
+        if room.is_some_and(|room| {
+            room.participants.is_empty() && room.created_at <= tombstone.created_at
+        }) {
+            let mut edit = self.edit(name, context.at);
+            edit.close_after_departure();
+            edit.finish(context);
+        }
+        true
+    }
+
+    /// A participant that joined with a revoked token before the revocation arrived is removed.
+    fn import_revocation(
+        &mut self,
+        context: &mut Context<'_>,
+        (room, identity): (&RoomName, &Identity),
+        revocation: Revocation,
+    ) -> bool {
+        let is_news = match self.revocations.get(&(room.clone(), identity.clone())) {
+            Some(known) => known.before < revocation.before,
+            None if self.revocations.len() < limit::REVOCATIONS_MAX => true,
+            None => self
+                .revocations
+                .values()
+                .any(|known| known.until < revocation.until),
+        };
+        if !is_news || revocation.until <= context.at {
+            return false;
+        }
+        self.revoke(room, identity, revocation);
+        let present = self.present(room, identity);
+        if present.is_ok_and(|(_, present)| present.token_issued_at < revocation.before) {
+            self.remove_participant(context, room, identity, LeaveReason::ParticipantRemoved);
+        }
+        true
+    }
+
+    fn remove_participant(
+        &mut self,
+        context: &mut Context<'_>,
+        room: &RoomName,
+        identity: &Identity,
+        reason: LeaveReason,
+    ) {
+        let mut edit = self.edit(room, context.at);
+        edit.remove(identity, reason);
+        edit.finish(context);
+    }
+
+    fn import_room(&mut self, context: &mut Context<'_>, header: &RoomHeader) -> bool {
+        let name = &header.name;
+        if self.deleted_up_to(name) >= Some(header.created_at) {
+            return false;
+        }
+        let is_alive = header.is_occupied || header.close_at > Some(context.at);
+        match self.rooms.get(name).cloned() {
+            Some(room) => {
+                (is_alive || header.close_at.is_none()) && self.merge_room(context, &room, header)
+            }
+            None if !is_alive || self.rooms.len() >= limit::ROOMS_MAX => false,
+            None => {
+                let (sid, options) = (header.sid.clone(), header.options.clone());
+                let mut room = Room::new(name.clone(), sid, options, header.created_at);
+                room.metadata.clone_from(&header.metadata);
+                room.written = Some(Arc::new(header.stamps.clone()));
+                room.close_at = header
+                    .close_at
+                    .or(Some(context.at.after(limit::WITHDRAWN_MS)));
+                self.insert_room(context, room);
+                true
+            }
+        }
+    }
+
+    /// The older room gives the sid. Of each setting, the greater stamp wins.
+    fn merge_room(&mut self, context: &mut Context<'_>, room: &Room, header: &RoomHeader) -> bool {
+        let (mut ours, theirs) = (room.stamps(), &header.stamps);
+        let takes_sid = (header.created_at, &header.sid) < (room.created_at, &room.sid);
+        let takes_options =
+            (theirs.options.rank(), &header.options) > (ours.options.rank(), &room.options);
+        let takes_metadata =
+            (theirs.metadata.rank(), &header.metadata) > (ours.metadata.rank(), &room.metadata);
+        if !(takes_sid || takes_options || takes_metadata) {
+            return false;
+        }
+        if takes_options && room.options != header.options {
+            let value = format!("{:?}", room.options);
+            self.note_conflict(room, ("options", &value), &ours.options, &theirs.options);
+        }
+        if takes_metadata && room.metadata != header.metadata {
+            self.note_conflict(
+                room,
+                ("metadata", &room.metadata),
+                &ours.metadata,
+                &theirs.metadata,
+            );
+        }
+        let mut edit = self.edit(&room.name, context.at);
+        if takes_options {
+            edit.set_options(header.options.clone());
+            ours.options = theirs.options.clone();
+        }
+        if takes_metadata {
+            edit.room.metadata.clone_from(&header.metadata);
+            ours.metadata = theirs.metadata.clone();
+        }
+        if takes_sid {
+            edit.room.sid = header.sid.clone();
+            edit.room.created_at = header.created_at;
+        }
+        edit.room.written = Some(Arc::new(ours));
+        edit.push(RoomEvent::Updated);
+        edit.finish(context);
+        true
+    }
+
+    fn note_conflict(
+        &mut self,
+        room: &Room,
+        (setting, value): (&str, &str),
+        loser: &Stamp,
+        winner: &Stamp,
+    ) {
+        let Some(written_at) = loser.written_at().filter(|_| !winner.follows(loser)) else {
+            return;
+        };
+        let conflicts = Arc::make_mut(&mut self.regions.conflicts);
+        if conflicts.len() >= limit::CONFLICTS_MAX {
+            conflicts.remove(0);
+        }
+        conflicts.push(Conflict {
+            room: room.name.clone(),
+            setting: setting.to_owned(),
+            value: value[..value.floor_char_boundary(limit::CONFLICT_BYTES_MAX)].to_owned(),
+            written_at,
+        });
+    }
+
+    fn import_participant(
+        &mut self,
+        context: &mut Context<'_>,
+        from: &Region,
+        name: &RoomName,
+        new: Participant,
+    ) -> bool {
+        let Some(room) = self.rooms.get(name) else {
+            return false;
+        };
+        let present = room.participants.get(&new.identity).cloned();
+        let is_winner = match &present {
+            Some(present) if present.presence.is_from(from) => **present != new,
+            // A region that starts again must not bring back participants whose clients are gone.
+            _ if new.presence.awaits_client => false,
+            Some(present) => self.claim(&new) > self.claim(present),
+            None => true,
+        };
+        let home = self.regions.nodes.get(&new.home);
+        let owns_tracks = || {
+            new.tracks.iter().all(|(sid, track)| {
+                *sid == track.sid
+                    && room
+                        .publishers
+                        .get(sid)
+                        .is_none_or(|owner| *owner == new.identity)
+            })
+        };
+        if !is_winner
+            || home.is_none_or(|home| home.region != *from)
+            || !owns_tracks()
+            || self.is_buried(name, &new, new.epoch.term())
+            || self.is_revoked(name, &new.identity, new.token_issued_at)
+        {
+            return false;
+        }
+        let mut edit = self.edit(name, context.at);
+        match present {
+            Some(present) if present.sid == new.sid => edit.replace(&present, new),
+            other => {
+                if other.is_some() {
+                    edit.remove(&new.identity, LeaveReason::DuplicateIdentity);
+                }
+                let added = edit.add(new);
+                edit.replace_tracks(None, &added);
+            }
+        }
+        edit.finish(context);
+        true
+    }
+
+    /// Of two records of one identity the later join wins, and of one session the later term.
+    fn claim<'a>(&'a self, participant: &'a Participant) -> impl Ord + 'a {
+        let region = participant.presence.imported_from.as_ref();
+        let region = region.or(self.regions.own_name());
+        (
+            participant.joined_at,
+            &participant.sid,
+            participant.epoch.term(),
+            region,
+        )
+    }
+}
+
+impl Edit<'_> {
+    /// Replaces a session's record, with the events that the single changes would have caused.
+    pub(super) fn replace(&mut self, before: &Arc<Participant>, new: Participant) {
+        self.leave_home(before);
+        *self.room.homes.entry(new.home).or_default() += 1;
+        let after = self.participant_unseen(&before.identity, |present| *present = new);
+        if (before.home, before.epoch) != (after.home, after.epoch) {
+            self.push(RoomEvent::ParticipantMoved(Arc::clone(&after)));
+        }
+        self.replace_tracks(Some(before), &after);
+        if shown(before) != shown(&after) {
+            self.push(RoomEvent::ParticipantUpdated {
+                participant: Arc::clone(&after),
+                before: Arc::clone(before),
+            });
+        }
+        if before.subscription_permission != after.subscription_permission {
+            for change in permission_changes(self.room, before, &after) {
+                self.push(change);
+            }
+        }
+        let wishes_differ = before.subscriptions != after.subscriptions
+            || before.permission.can_subscribe != after.permission.can_subscribe;
+        if wishes_differ || before.home != after.home {
+            self.subscriber_went(before);
+            self.subscriber_came(&after);
+        }
+        if wishes_differ {
+            let identity = after.identity.clone();
+            self.push(RoomEvent::SubscriptionsChanged { identity });
+        }
+    }
+
+    fn replace_tracks(&mut self, before: Option<&Participant>, after: &Arc<Participant>) {
+        let known = before.into_iter().flat_map(|before| before.tracks.keys());
+        for sid in known.chain(after.tracks.keys()).collect::<BTreeSet<_>>() {
+            let old = before.and_then(|before| before.tracks.get(sid));
+            let publisher = Arc::clone(after);
+            match (old.cloned(), after.tracks.get(sid).cloned()) {
+                (None, Some(track)) => {
+                    self.room
+                        .publishers
+                        .insert(sid.clone(), after.identity.clone());
+                    self.push(RoomEvent::TrackPublished { publisher, track });
+                }
+                (Some(track), None) => {
+                    self.room.publishers.remove(sid);
+                    self.unroute(sid);
+                    self.push(RoomEvent::TrackUnpublished { publisher, track });
+                }
+                (Some(before), Some(track)) if before != track => {
+                    self.push(RoomEvent::TrackUpdated {
+                        publisher,
+                        track,
+                        before,
+                    });
+                }
+                _ => {}
+            }
+        }
+        self.route_all_of(after);
+    }
+}
+
+/// The fields that [`RoomEvent::ParticipantUpdated`] is about.
+fn shown(participant: &Participant) -> impl PartialEq + '_ {
+    let Participant {
+        state,
+        name,
+        metadata,
+        attributes,
+        permission,
+        ..
+    } = participant;
+    (state, name, metadata, attributes, permission)
+}

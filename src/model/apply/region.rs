@@ -1,0 +1,440 @@
+//! Commands about regions, and what other commands leave behind for the export.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{Context, State, done, participant_of};
+use crate::cluster::Node;
+use crate::command::{Command, Rejection, Reply};
+use crate::deadline::Due;
+use crate::event::{Event, RoomEvent};
+use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis, Version};
+use crate::limit;
+use crate::participant::{LeaveReason, Participant};
+use crate::region::{
+    Founding, RegionCommand, RegionRecord, RegionStatus, Stamp, Stamps, Subject, Tombstone,
+};
+use crate::room::RoomOptions;
+
+impl State {
+    /// The other region that serves the participant which a command changes. Only that region accepts
+    /// the command. `None` for commands that this region decides.
+    #[must_use]
+    pub fn serving_region(&self, command: &Command) -> Option<&Region> {
+        self.regions.own.as_ref()?;
+        let (room, identity) = match command {
+            Command::Join(_) => return None,
+            Command::UnpublishTrack { room, identity, .. } => (room, identity),
+            other => participant_of(other).ok()?,
+        };
+        let (_, participant) = self.present(room, identity).ok()?;
+        participant.presence.imported_from.as_ref()
+    }
+
+    pub(super) fn run_region(
+        &mut self,
+        context: &mut Context<'_>,
+        command: &RegionCommand,
+    ) -> Result<Reply, Rejection> {
+        match command {
+            RegionCommand::Add {
+                region,
+                node,
+                address,
+            } => self.add_region(context, region, *node, address)?,
+            RegionCommand::Enter {
+                own,
+                records,
+                nodes,
+            } => self.enter(context, own, records, nodes)?,
+            RegionCommand::SetStatus {
+                region,
+                term,
+                status,
+            } => self.set_status(context, region, *term, *status)?,
+            RegionCommand::Report(report) => {
+                if let Some(own) = self.regions.own_name().cloned() {
+                    self.regions.reports.insert(own, Arc::new(report.clone()));
+                }
+            }
+            RegionCommand::Import(import) => self.import(context, import)?,
+            RegionCommand::Evict(region) => self.evict(context, region),
+            RegionCommand::ReserveSeat {
+                room,
+                identity,
+                limit,
+            } => self.reserve_seat(context.at, room, identity, *limit)?,
+        }
+        Ok(done(Version(0)))
+    }
+
+    /// A region that is not removed.
+    ///
+    /// # Errors
+    /// [`Rejection::RegionNotFound`].
+    pub fn region(&self, name: &Region) -> Result<&RegionRecord, Rejection> {
+        let record = self.regions.records.get(name);
+        let record = record.filter(|record| record.status != RegionStatus::Removed);
+        record.ok_or_else(|| Rejection::RegionNotFound(name.clone()))
+    }
+
+    fn add_region(
+        &mut self,
+        context: &mut Context<'_>,
+        region: &Region,
+        node: NodeId,
+        address: &str,
+    ) -> Result<(), Rejection> {
+        limit::check_name("bytes of a region", region.as_str())?;
+        limit::check_name("bytes of a node's address", address)?;
+        let first = self.nodes.values().next().cloned();
+        let first = first.ok_or(Rejection::NodeNotFound)?;
+        if let Some(known) = self.node(node) {
+            return Err(id_in_use(node, &known.region));
+        }
+        let mut founders = self
+            .regions
+            .present()
+            .filter(|(name, _)| self.nodes_in(name).next().is_none());
+        if let Some((name, record)) = founders.find(|(_, record)| record.founding.node == node) {
+            // The first attempt may have ended before the founder had the answer.
+            let is_repeated = name == region && record.founding.address == address;
+            return if is_repeated {
+                Ok(())
+            } else {
+                Err(id_in_use(node, name))
+            };
+        }
+        drop(founders);
+        if first.region == *region || self.region(region).is_ok() {
+            return Err(Rejection::RegionRefused(format!(
+                "region {region} exists already"
+            )));
+        }
+        limit::check(
+            "regions",
+            self.regions.present().count() + 1,
+            limit::REGIONS_MAX,
+        )?;
+        if self.regions.own.is_none() {
+            let own = founded(1, first.id, &first.cluster_address);
+            self.regions.own = Some((first.region.clone(), own.founding.clone()));
+            self.merge_region(context, &first.region, &own);
+        }
+        let removed = self.regions.records.get(region);
+        let term = removed.map_or(1, |removed| removed.term.saturating_add(1));
+        self.merge_region(context, region, &founded(term, node, address));
+        Ok(())
+    }
+
+    fn enter(
+        &mut self,
+        context: &mut Context<'_>,
+        own: &Region,
+        records: &[(Region, RegionRecord)],
+        nodes: &[Arc<Node>],
+    ) -> Result<(), Rejection> {
+        if self.regions.own.is_some() {
+            return Ok(());
+        }
+        let found = records.iter().find(|(name, _)| name == own);
+        let (_, record) = found.ok_or_else(|| Rejection::RegionNotFound(own.clone()))?;
+        self.regions.own = Some((own.clone(), record.founding.clone()));
+        for (name, record) in records {
+            self.merge_region(context, name, record);
+        }
+        for node in nodes.iter().filter(|node| node.region != *own) {
+            self.import_node(context, node);
+        }
+        Ok(())
+    }
+
+    fn set_status(
+        &mut self,
+        context: &mut Context<'_>,
+        region: &Region,
+        term: u32,
+        status: RegionStatus,
+    ) -> Result<(), Rejection> {
+        let record = self.region(region)?;
+        let refuse = |why: String| Err(Rejection::RegionRefused(format!("region {region} {why}")));
+        if record.status == status {
+            return Ok(());
+        }
+        if record.term != term {
+            return refuse(format!("is in term {}, not {term}", record.term));
+        }
+        match status {
+            RegionStatus::Failed if self.regions.serving().all(|serving| serving == region) => {
+                return refuse("cannot fail: no other region serves".to_owned());
+            }
+            RegionStatus::Removed if record.status == RegionStatus::Serving => {
+                return refuse("still serves: fail it first".to_owned());
+            }
+            RegionStatus::Removed if self.regions.own_name() == Some(region) => {
+                return refuse("cannot remove itself: ask a node of another region".to_owned());
+            }
+            _ => {}
+        }
+        let record = RegionRecord {
+            founding: record.founding.clone(),
+            term: term.saturating_add(1),
+            status,
+        };
+        self.merge_region(context, region, &record);
+        Ok(())
+    }
+
+    /// Keeps the greater of two records. Returns whether that is the new one.
+    pub(super) fn merge_region(
+        &mut self,
+        context: &mut Context<'_>,
+        region: &Region,
+        record: &RegionRecord,
+    ) -> bool {
+        let known = self.regions.records.get(region);
+        if known.is_some_and(|known| known.rank() >= record.rank()) {
+            return false;
+        }
+        let is_replaced = known.is_some_and(|known| known.founding != record.founding);
+        if is_replaced || record.status == RegionStatus::Removed {
+            self.evict(context, region);
+            let nodes: Vec<NodeId> = self.nodes_in(region).map(|node| node.id).collect();
+            for node in nodes {
+                self.withdraw_node(context, region, node);
+            }
+            self.regions.reports.remove(region);
+            self.regions.cursors.remove(region);
+        }
+        self.regions.records.insert(region.clone(), record.clone());
+        true
+    }
+
+    /// The participants that are imported from a region, with their rooms.
+    pub fn imported_from<'a>(
+        &'a self,
+        region: &'a Region,
+    ) -> impl Iterator<Item = (&'a RoomName, &'a Arc<Participant>)> {
+        self.rooms.values().flat_map(move |room| {
+            let all = room.participants.values();
+            all.filter(move |participant| participant.presence.is_from(region))
+                .map(|participant| (&room.name, participant))
+        })
+    }
+
+    fn evict(&mut self, context: &mut Context<'_>, region: &Region) {
+        let imported = self.imported_from(region);
+        let imported: Vec<_> = imported
+            .map(|(room, p)| (room.clone(), p.identity.clone()))
+            .collect();
+        for of_room in imported.chunk_by(|one, next| one.0 == next.0) {
+            let identities: Vec<_> = of_room
+                .iter()
+                .map(|(_, identity)| identity.clone())
+                .collect();
+            let mut edit = self.edit(&of_room[0].0, context.at);
+            edit.remove_all(&identities, LeaveReason::SignalClose);
+            edit.finish(context);
+        }
+    }
+
+    fn reserve_seat(
+        &mut self,
+        at: UnixMillis,
+        room: &RoomName,
+        identity: &Identity,
+        limit: u32,
+    ) -> Result<(), Rejection> {
+        limit::check_name("bytes of a room's name", room.as_str())?;
+        limit::check_name("bytes of an identity", identity.as_str())?;
+        let present = self
+            .rooms
+            .get(room)
+            .into_iter()
+            .flat_map(|room| room.participants.values());
+        let seated = present.filter(|present| present.takes_place());
+        let mut taken: BTreeSet<_> = seated.map(|present| &present.identity).collect();
+        let reserved = self.regions.seats.iter();
+        let reserved = reserved.filter(|((name, _), until)| name == room && **until > at);
+        taken.extend(reserved.map(|((_, identity), _)| identity));
+        if !taken.contains(identity) && taken.len() >= limit as usize {
+            return Err(Rejection::RoomFull);
+        }
+        let seats = &mut self.regions.seats;
+        seats.retain(|_, until| *until > at);
+        seats.insert((room.clone(), identity.clone()), at.after(limit::SEAT_MS));
+        Ok(())
+    }
+
+    /// After a command was carried out: writes the tombstones and stamps that other regions need.
+    pub(super) fn note_for_export(&mut self, at: UnixMillis, command: &Command, events: &[Event]) {
+        let Some(own) = self.regions.own_name().cloned() else {
+            return;
+        };
+        let began_here = match command {
+            Command::Region(command) => matches!(
+                **command,
+                RegionCommand::Add { .. } | RegionCommand::SetStatus { .. }
+            ),
+            Command::Expire | Command::Noop => !events.is_empty(),
+            _ => true,
+        };
+        if began_here {
+            self.regions.changed = self.revision;
+        }
+        for event in events {
+            let Event::Room { room, change, .. } = event else {
+                continue;
+            };
+            match change {
+                RoomEvent::ParticipantJoined(participant) => {
+                    self.regions
+                        .seats
+                        .remove(&(room.clone(), participant.identity.clone()));
+                }
+                RoomEvent::ParticipantLeft {
+                    participant,
+                    reason,
+                } => self.bury_session(at, room, participant, *reason),
+                RoomEvent::Closed(closed) if matches!(command, Command::DeleteRoom { .. }) => {
+                    let tombstone = Tombstone {
+                        created_at: closed.created_at,
+                        reason: LeaveReason::RoomDeleted,
+                        until: expiry(at, limit::ROOM_TOMBSTONE_MS),
+                    };
+                    self.put_tombstone(&Subject::Room(room.clone()), tombstone);
+                }
+                _ => {}
+            }
+        }
+        match command {
+            Command::SetRoomMetadata { room, .. } => {
+                self.stamp(room, (&own, at), |all| &mut all.metadata)
+            }
+            Command::PutRoom { create, options } => {
+                if !create.metadata.is_empty() {
+                    self.stamp(&create.name, (&own, at), |all| &mut all.metadata);
+                }
+                let unset = RoomOptions {
+                    empty_timeout_ms: 0,
+                    departure_timeout_ms: 0,
+                    ..RoomOptions::default()
+                };
+                if *options != unset {
+                    self.stamp(&create.name, (&own, at), |all| &mut all.options);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn bury_session(
+        &mut self,
+        at: UnixMillis,
+        room: &RoomName,
+        participant: &Participant,
+        reason: LeaveReason,
+    ) {
+        let is_final = matches!(
+            reason,
+            LeaveReason::ClientInitiated
+                | LeaveReason::DuplicateIdentity
+                | LeaveReason::ParticipantRemoved
+                | LeaveReason::RoomDeleted
+        );
+        if is_final || participant.presence.imported_from.is_none() {
+            let term = (!is_final).then(|| participant.epoch.term());
+            let tombstone = Tombstone {
+                created_at: participant.joined_at,
+                reason,
+                until: expiry(at, limit::SESSION_TOMBSTONE_MS),
+            };
+            self.put_tombstone(&session_of(room, participant, term), tombstone);
+        }
+    }
+
+    /// Whether a session has ended, everywhere or in this term.
+    pub(super) fn is_buried(&self, room: &RoomName, participant: &Participant, term: u64) -> bool {
+        let mut subjects = [None, Some(term)]
+            .into_iter()
+            .map(|term| session_of(room, participant, term));
+        subjects.any(|subject| self.regions.tombstones.contains_key(&subject))
+    }
+
+    /// Creation time of the newest deleted room of a name.
+    #[must_use]
+    pub fn deleted_up_to(&self, room: &RoomName) -> Option<UnixMillis> {
+        let tombstone = self.regions.tombstones.get(&Subject::Room(room.clone()))?;
+        Some(tombstone.created_at)
+    }
+
+    /// Returns whether the tombstone is new.
+    pub(super) fn put_tombstone(&mut self, subject: &Subject, tombstone: Tombstone) -> bool {
+        let known = self.regions.tombstones.get(subject);
+        if known.is_some_and(|known| known.created_at >= tombstone.created_at) {
+            return false;
+        }
+        self.end_tombstone(subject);
+        self.deadlines
+            .change(Due::Tombstone(subject.clone()), None, Some(tombstone.until));
+        self.regions.tombstones.insert(subject.clone(), tombstone);
+        true
+    }
+
+    pub(super) fn end_tombstone(&mut self, subject: &Subject) {
+        if let Some(tombstone) = self.regions.tombstones.remove(subject) {
+            self.deadlines
+                .change(Due::Tombstone(subject.clone()), Some(tombstone.until), None);
+        }
+    }
+
+    /// Notes a write of a setting. It is later than the one before, even if this region's clock is behind.
+    fn stamp(
+        &mut self,
+        room: &RoomName,
+        (own, at): (&Region, UnixMillis),
+        setting: fn(&mut Stamps) -> &mut Stamp,
+    ) {
+        if let Some(room) = self.rooms.get_mut(room).map(Arc::make_mut) {
+            let mut stamps = room.stamps();
+            let stamp = setting(&mut stamps);
+            stamp
+                .writes
+                .insert(own.clone(), at.above(stamp.written_at()));
+            room.written = Some(Arc::new(stamps));
+        }
+    }
+}
+
+fn founded(term: u32, node: NodeId, address: &str) -> RegionRecord {
+    let address = address.to_owned();
+    RegionRecord {
+        founding: Founding {
+            term,
+            node,
+            address,
+        },
+        term,
+        status: RegionStatus::Serving,
+    }
+}
+
+pub(super) fn id_in_use(node: NodeId, region: &Region) -> Rejection {
+    Rejection::RegionRefused(format!(
+        "node id {node} is in use in region {region}: give this node another cluster.node_id"
+    ))
+}
+
+fn session_of(room: &RoomName, participant: &Participant, term: Option<u64>) -> Subject {
+    Subject::Session {
+        room: room.clone(),
+        identity: participant.identity.clone(),
+        sid: participant.sid.clone(),
+        term,
+    }
+}
+
+/// A full minute, so that many tombstones expire with one entry of the log.
+fn expiry(at: UnixMillis, lifetime_ms: u64) -> UnixMillis {
+    UnixMillis(at.0 - at.0 % 60_000).after(lifetime_ms + 60_000)
+}

@@ -1,0 +1,125 @@
+//! Regions: what operators see of them, and their status.
+
+use flotilla_model::State;
+use flotilla_model::id::{Region, Revision};
+use flotilla_model::region::{RegionCommand, RegionStatus};
+use tonic::Status;
+use tracing::info;
+
+use super::service::{AdminService, needed};
+use super::{error, proto};
+
+impl AdminService {
+    pub(super) async fn regions(
+        &self,
+        request: proto::ListRegionsRequest,
+    ) -> Result<proto::ListRegionsResponse, Status> {
+        let changed = self.context.group.state().regions.changed;
+        let answers = self.remote().synchronize_all(Revision(0)).await;
+        let applied = self.applied(request.consistency).await?;
+        let (state, group) = (&applied.state, self.context.group.status());
+        let own = state.nodes.get(&self.context.node).map(|node| &node.region);
+        let names = own
+            .into_iter()
+            .chain(state.regions.others().map(|(name, _)| name));
+        let regions = names.map(|name| {
+            let mut region = region(state, name);
+            if Some(name) == own {
+                region.own = true;
+                region.leader = group.leader.map(|leader| leader.0);
+                region.raft_term = Some(group.term);
+            } else if let Some(answer) = answers.get(name) {
+                region.leader = Some(answer.leader);
+                region.raft_term = Some(answer.raft_term);
+                region.import_lag = Some(
+                    answer
+                        .changed
+                        .saturating_sub(state.regions.imported(name).0),
+                );
+                region.export_lag = Some(changed.0.saturating_sub(answer.imported));
+            }
+            region
+        });
+        let conflicts = state
+            .regions
+            .conflicts
+            .iter()
+            .map(|conflict| proto::Conflict {
+                room: conflict.room.to_string(),
+                setting: conflict.setting.clone(),
+                value: conflict.value.clone(),
+                written_at_ms: conflict.written_at.0,
+            });
+        Ok(proto::ListRegionsResponse {
+            position: self.position(&applied),
+            regions: regions.collect(),
+            conflicts: conflicts.collect(),
+        })
+    }
+
+    pub(super) async fn set_status(
+        &self,
+        request: &proto::SetRegionStatusRequest,
+    ) -> Result<proto::SetRegionStatusResponse, Status> {
+        let region = Region::from(needed("region", &request.region)?);
+        let status = match request.status() {
+            proto::RegionStatus::Serving => RegionStatus::Serving,
+            proto::RegionStatus::Failed => RegionStatus::Failed,
+            proto::RegionStatus::Removed => RegionStatus::Removed,
+            proto::RegionStatus::Lost | proto::RegionStatus::Unspecified => {
+                return Err(Status::invalid_argument(
+                    "status must be serving, failed or removed",
+                ));
+            }
+        };
+        self.remote().catch_up().await;
+        let state = self.context.group.state();
+        if state.regions.own.is_none() {
+            return Err(Status::failed_precondition(
+                "this cluster has only one region",
+            ));
+        }
+        let term = state.region(&region).map_or(0, |record| record.term);
+        let command = RegionCommand::SetStatus {
+            region: region.clone(),
+            term,
+            status,
+        };
+        self.propose(command.into())
+            .await
+            .map_err(|error| error::of_proposal(&error))?;
+        info!(%region, status = status.name(), "an operator changed a region's status");
+        Ok(proto::SetRegionStatusResponse {
+            position: self.position_now(),
+        })
+    }
+}
+
+/// What the state says of a region.
+fn region(state: &State, name: &Region) -> proto::Region {
+    let record = state.regions.records.get(name);
+    let report = state.regions.reports.get(name).cloned().unwrap_or_default();
+    let status = match record.map(|record| record.status) {
+        None | Some(RegionStatus::Serving) => proto::RegionStatus::Serving,
+        Some(RegionStatus::Lost) => proto::RegionStatus::Lost,
+        Some(RegionStatus::Failed) => proto::RegionStatus::Failed,
+        Some(RegionStatus::Removed) => proto::RegionStatus::Removed,
+    };
+    let round_trips = report
+        .round_trips_ms
+        .iter()
+        .filter(|(to, _)| state.region(to).is_ok());
+    proto::Region {
+        name: name.to_string(),
+        status: status.into(),
+        term: record.map_or(1, |record| record.term),
+        url: report.url.clone(),
+        nodes: state.nodes_in(name).map(|node| node.id.0).collect(),
+        participants: state.participants_in(name),
+        round_trips_ms: round_trips
+            .map(|(to, time)| (to.to_string(), *time))
+            .collect(),
+        silent: report.silent.iter().map(ToString::to_string).collect(),
+        ..proto::Region::default()
+    }
+}

@@ -1,0 +1,115 @@
+//! Tells clients and backends which region to use. Every call needs a valid token.
+//!
+//! ```text
+//! GET  /settings/regions          LiveKit's `RegionSettings`
+//! GET  /regions/nearest?address=  the same for a client's address, for backends
+//! POST /regions/token             `TokenSourceResponse`: the caller's join token, and the nearest URL
+//! ```
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use flotilla_control::nearest::nearest;
+use flotilla_model::id::UnixMillis;
+use flotilla_signal::token::{self, Claims};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{Shared, bearer, discard, text};
+use crate::clock::wall_clock_ms;
+
+pub(super) fn routes() -> Router<Arc<Shared>> {
+    Router::new()
+        .route("/settings/regions", get(list))
+        .route("/regions/nearest", get(list))
+        .route("/regions/token", post(token_source))
+}
+
+#[derive(Deserialize)]
+struct Client {
+    address: Option<IpAddr>,
+}
+
+/// `livekit.RegionInfo`; protobuf's JSON has 64-bit numbers as text.
+#[derive(Serialize)]
+struct RegionInfo {
+    region: String,
+    url: String,
+    distance: String,
+}
+
+async fn list(
+    State(shared): State<Arc<Shared>>,
+    Query(client): Query<Client>,
+    headers: HeaderMap,
+) -> Response {
+    if let Err(refusal) = verify(&shared, &headers) {
+        return text(401, refusal);
+    }
+    let regions = open_regions(&shared, &client, &headers);
+    (
+        [(header::CACHE_CONTROL, "private, max-age=5")],
+        Json(json!({ "regions": regions })),
+    )
+        .into_response()
+}
+
+/// The node makes no token here: only the application knows which user may join which room.
+async fn token_source(
+    State(shared): State<Arc<Shared>>,
+    Query(client): Query<Client>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    discard(body);
+    match verify(&shared, &headers) {
+        Ok(claims) if claims.joinable_room(None).is_ok() => {}
+        Ok(_) => return text(401, "the token does not allow joining a room"),
+        Err(refusal) => return text(401, refusal),
+    }
+    let Some(best) = open_regions(&shared, &client, &headers).into_iter().next() else {
+        return text(503, "no region takes participants");
+    };
+    let answer = json!({ "server_url": best.url, "participant_token": bearer(&headers) });
+    ([(header::CACHE_CONTROL, "no-store")], Json(answer)).into_response()
+}
+
+fn verify(shared: &Shared, headers: &HeaderMap) -> Result<Claims, String> {
+    let (keys, now) = (&shared.sessions.config.keys, UnixMillis(wall_clock_ms()));
+    token::verify(bearer(headers), keys, now).map_err(|error| error.to_string())
+}
+
+fn open_regions(shared: &Shared, client: &Client, headers: &HeaderMap) -> Vec<RegionInfo> {
+    // A caller that lies about its address only misleads itself.
+    let forwarded = || {
+        headers
+            .get("x-forwarded-for")?
+            .to_str()
+            .ok()?
+            .split(',')
+            .next()?
+            .trim()
+            .parse()
+            .ok()
+    };
+    let state = shared.group.state();
+    let info = |region: &str, url: &str, distance_ms: u32| RegionInfo {
+        region: region.to_owned(),
+        url: url.to_owned(),
+        distance: distance_ms.to_string(),
+    };
+    if state.regions.own.is_none() {
+        return vec![info(&shared.config.region, &shared.region_url, 0)];
+    }
+    let choices = nearest(&state.regions, client.address.or_else(forwarded));
+    choices
+        .iter()
+        .map(|choice| info(choice.region.as_str(), choice.url, choice.distance_ms))
+        .collect()
+}

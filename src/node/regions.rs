@@ -1,0 +1,249 @@
+//! Calls to other regions.
+//!
+//! ```text
+//! region A: log ─ service ══ feed ══► lead (B's leader) ─ Mirror ─ Import ─ region B: log
+//!                    ▲
+//!                    ╚══ propose, synchronize ══ Remote (any node of B: API calls, joins)
+//! ```
+//! With one region, each call of [`Remote`] returns at once or goes to the own group.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_model::State;
+use flotilla_model::command::{Command, Entry, Join, Rejection, Reply};
+use flotilla_model::encoding::encode_entry;
+use flotilla_model::id::{Region, RequestId, Revision, UnixMillis};
+use flotilla_model::participant::takes_place;
+use flotilla_model::region::RegionCommand;
+use flotilla_raft::{Channels, Group, Lane, PeerChannel, ProposeError};
+use futures_util::future::join_all;
+use rand::seq::SliceRandom as _;
+use tokio::time::timeout;
+use tonic::Status;
+use tracing::warn;
+
+use crate::mesh::proto::regions_client::RegionsClient;
+use crate::mesh::{Mesh, proto};
+use crate::session::new_request;
+
+pub mod lead;
+pub mod service;
+
+/// Longest wait for a region that a call can do without.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// Longest wait for a region to commit a command.
+const PROPOSE_MAX: Duration = Duration::from_secs(6);
+
+/// The way to the other regions. Cheap to clone.
+#[derive(Clone)]
+pub struct Remote {
+    /// This region's group.
+    pub group: Group,
+    /// Tells which nodes answer.
+    pub mesh: Mesh,
+}
+
+/// A client for the node at a cluster address.
+///
+/// # Errors
+/// The address is malformed.
+pub fn client(
+    channels: &Channels,
+    address: &str,
+    lane: Lane,
+) -> Result<RegionsClient<PeerChannel>, Status> {
+    let channel = channels.get(address, lane);
+    channel
+        .map(RegionsClient::new)
+        .map_err(|error| Status::unavailable(error.to_string()))
+}
+
+/// A command as it travels between regions.
+fn encode(request: RequestId, command: Command) -> Vec<u8> {
+    encode_entry(&Entry {
+        at: UnixMillis(0),
+        request,
+        command,
+    })
+}
+
+impl Remote {
+    /// Waits until this node has the changes that the other regions made before the call. A region that
+    /// does not answer within a second is left out.
+    pub async fn catch_up(&self) {
+        let state = self.group.state();
+        let regions = state.regions.others().map(async |(region, _)| {
+            let caught_up = async {
+                let changed = self.synchronize(&state, region, Revision(0)).await?.changed;
+                self.group
+                    .wait_for(|state| state.regions.imported(region).0 >= changed)
+                    .await;
+                Some(())
+            };
+            timeout(PATIENCE, caught_up).await
+        });
+        join_all(regions).await;
+    }
+
+    /// Waits until the other regions have the changes that this node has applied. Returns whether any
+    /// has confirmed that within a second.
+    pub async fn spread(&self) -> bool {
+        let changed = self.group.state().regions.changed;
+        !self.synchronize_all(changed).await.is_empty()
+    }
+
+    /// The answers of the regions that have imported `revision` within a second.
+    pub async fn synchronize_all(
+        &self,
+        revision: Revision,
+    ) -> BTreeMap<Region, proto::SynchronizeReply> {
+        let state = self.group.state();
+        let asked = state.regions.others().map(async |(region, _)| {
+            let reply = timeout(PATIENCE, self.synchronize(&state, region, revision)).await;
+            Some((region.clone(), reply.ok()??))
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn synchronize(
+        &self,
+        state: &State,
+        region: &Region,
+        revision: Revision,
+    ) -> Option<proto::SynchronizeReply> {
+        let request = proto::SynchronizeRequest {
+            cluster_id: self.mesh.cluster_id().to_owned(),
+            region: state.regions.own_name()?.to_string(),
+            revision: revision.0,
+        };
+        for mut client in self.clients(state, region) {
+            if let Ok(reply) = client.synchronize(request.clone()).await {
+                return Some(reply.into_inner());
+            }
+        }
+        None
+    }
+
+    /// Proposes a command of an API in the region that decides it, after [`Self::catch_up`]. Also
+    /// returns whether a second region has the change.
+    ///
+    /// # Errors
+    /// As [`Group::propose`], also when the participant's region does not answer.
+    pub async fn propose(
+        &self,
+        request: RequestId,
+        command: Command,
+    ) -> Result<(Reply, bool), ProposeError> {
+        self.catch_up().await;
+        let state = self.group.state();
+        let Some(region) = state.serving_region(&command) else {
+            let reply = self.group.propose(request, command).await?;
+            return Ok((reply, self.spread().await));
+        };
+        let (reply, changed) = self.propose_in(&state, region, request, command).await?;
+        let imported = self
+            .group
+            .wait_for(|state| state.regions.imported(region) >= changed);
+        Ok((reply, timeout(PATIENCE, imported).await.is_ok()))
+    }
+
+    /// Also returns the region's revision that has the change.
+    async fn propose_in(
+        &self,
+        state: &State,
+        region: &Region,
+        request: RequestId,
+        command: Command,
+    ) -> Result<(Reply, Revision), ProposeError> {
+        let request = proto::ProposeRequest {
+            cluster_id: self.mesh.cluster_id().to_owned(),
+            entry: encode(request, command).into(),
+        };
+        let begun = tokio::time::Instant::now();
+        let mut failure = ProposeError::NoLeader {
+            waited: Duration::ZERO,
+            reason: format!("region {region} is unreachable"),
+        };
+        for mut client in self.clients(state, region) {
+            let call =
+                tokio::time::timeout_at(begun + PROPOSE_MAX, client.propose(request.clone()));
+            let reason = match call.await {
+                Ok(Ok(reply)) => {
+                    match postcard::from_bytes::<Result<Reply, Rejection>>(&reply.get_ref().result)
+                    {
+                        Ok(result) => return Ok((result?, Revision(reply.get_ref().changed))),
+                        Err(error) => error.to_string(),
+                    }
+                }
+                Ok(Err(status)) => status.message().to_owned(),
+                Err(_) => "no answer".to_owned(),
+            };
+            failure = ProposeError::Timeout {
+                waited: begun.elapsed(),
+                reason: format!("region {region}: {reason}"),
+            };
+        }
+        Err(failure)
+    }
+
+    /// Gets a seat for a join from the room's home region, if the room has `max_participants`. Without
+    /// an answer this region's own count decides, so that an island keeps taking participants.
+    ///
+    /// # Errors
+    /// [`Rejection::RoomFull`].
+    pub async fn reserve_seat(&self, join: &Join) -> Result<(), Rejection> {
+        let state = self.group.state();
+        let options = state.rooms.get(&join.room).map(|room| &room.options);
+        let options = options.or(join.create.as_ref().map(|create| &create.options));
+        let limit = options.map_or(0, |options| options.max_participants);
+        let needs_seat = limit > 0
+            && takes_place(join.kind, &join.permission)
+            && !state.is_revoked(&join.room, &join.identity, join.token_issued_at);
+        let Some(home) = state.home_region(&join.room).filter(|_| needs_seat) else {
+            return Ok(());
+        };
+        let reserve = async || {
+            let (room, identity) = (join.room.clone(), join.identity.clone());
+            let command = RegionCommand::ReserveSeat {
+                room,
+                identity,
+                limit,
+            }
+            .into();
+            if state.regions.own_name() == Some(home) {
+                return self.group.propose(new_request(), command).await.map(drop);
+            }
+            self.propose_in(&state, home, new_request(), command)
+                .await
+                .map(drop)
+        };
+        match timeout(PATIENCE, reserve()).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(ProposeError::Rejected(rejection))) => Err(rejection),
+            _ => {
+                warn!(room = %join.room, region = %home, "no answer about a seat; the count in this region decides");
+                Ok(())
+            }
+        }
+    }
+
+    /// Clients for the nodes of a region that answer. None for a silent region.
+    fn clients(&self, state: &State, region: &Region) -> Vec<RegionsClient<PeerChannel>> {
+        let addresses = self.answering(state, region).into_iter();
+        let addresses = addresses.filter(|_| !state.regions.is_silent(region));
+        addresses
+            .filter_map(|address| client(self.mesh.channels(), &address, Lane::Consensus).ok())
+            .collect()
+    }
+
+    /// Cluster addresses of a region's nodes that answer, in random order.
+    fn answering(&self, state: &State, region: &Region) -> Vec<String> {
+        let nodes = state.nodes_in(region);
+        let nodes =
+            nodes.filter(|node| !node.state.is_lost() && !self.mesh.is_unreachable(node.id));
+        let mut addresses: Vec<_> = nodes.map(|node| node.cluster_address.clone()).collect();
+        addresses.shuffle(&mut rand::rng());
+        addresses
+    }
+}

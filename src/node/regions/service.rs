@@ -1,0 +1,197 @@
+//! Answers the calls of other regions. Any node of a region does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_model::State;
+use flotilla_model::encoding::{decode_entry, encode_batch};
+use flotilla_model::id::{NodeId, Region, Revision};
+use flotilla_model::region::RegionCommand;
+use flotilla_raft::ProposeError;
+use flotilla_raft::beat::next_beat;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+use tracing::info;
+
+use super::{PATIENCE, Remote, encode};
+use crate::http::can_change;
+use crate::mesh::proto::{self, regions_server::Regions};
+use crate::session::new_request;
+
+/// Least time between two batches of a feed. Each costs the other region an entry of its log.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Longest time between two batches. Empty ones show that the region lives.
+pub(super) const HEARTBEAT: Duration = Duration::from_millis(500);
+/// Bytes of one message of a feed.
+const PART_BYTES: usize = 256 * 1024;
+/// How long after its start a node waits for the log to tell which nodes have restarted.
+const SETTLE_MAX: Duration = Duration::from_secs(5);
+
+type Parts = mpsc::Sender<Result<proto::FeedPart, Status>>;
+
+/// Implements the gRPC service.
+#[derive(Clone)]
+pub struct RegionService {
+    remote: Remote,
+    started: Instant,
+}
+
+fn unavailable(error: impl ToString) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+impl RegionService {
+    /// For a node that starts now.
+    #[must_use]
+    pub fn new(remote: Remote) -> Self {
+        Self {
+            remote,
+            started: Instant::now(),
+        }
+    }
+
+    fn check(&self, cluster_id: &str) -> Result<(), Status> {
+        if cluster_id == self.remote.mesh.cluster_id() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(
+            "this node belongs to another cluster",
+        ))
+    }
+
+    /// After a restart of the whole region, the log lists sessions of processes that have ended.
+    /// Exporting them would show participants that left long ago.
+    fn is_settled(&self, state: &State) -> bool {
+        let mut alive = state.nodes.values().filter(|node| !node.state.is_lost());
+        self.started.elapsed() > SETTLE_MAX
+            || alive.all(|node| self.remote.mesh.boot_of(node.id) == Some(node.boot))
+    }
+
+    /// Sends batches until the caller is gone or this node loses its leader.
+    async fn export(&self, mut sent: Arc<State>, parts: &Parts) -> Result<(), Status> {
+        let group = &self.remote.group;
+        while can_change(&group.status()) {
+            let state = group.state();
+            let before = std::mem::replace(&mut sent, Arc::clone(&state));
+            let is_whole = before.revision == Revision(0);
+            let encode = move || {
+                state
+                    .export_since(&before)
+                    .map(|batch| encode_batch(&batch))
+            };
+            let bytes = if is_whole {
+                tokio::task::spawn_blocking(encode)
+                    .await
+                    .map_err(unavailable)?
+            } else {
+                encode()
+            };
+            let mut rest =
+                Bytes::from(bytes.ok_or_else(|| unavailable("this region knows no other yet"))?);
+            while !rest.is_empty() {
+                let data = rest.split_to(rest.len().min(PART_BYTES));
+                let part = proto::FeedPart {
+                    data,
+                    more: !rest.is_empty(),
+                };
+                parts.send(Ok(part)).await.map_err(unavailable)?;
+            }
+            sleep(BATCH_INTERVAL).await;
+            let changed = group.wait_for(|state| state.revision > sent.revision);
+            let _ = timeout_at(next_beat(HEARTBEAT), changed).await;
+        }
+        Err(unavailable("this node has no leader with a majority"))
+    }
+}
+
+#[tonic::async_trait]
+impl Regions for RegionService {
+    type FeedStream = ReceiverStream<Result<proto::FeedPart, Status>>;
+
+    async fn feed(
+        &self,
+        request: Request<proto::FeedRequest>,
+    ) -> Result<Response<Self::FeedStream>, Status> {
+        let request = request.into_inner();
+        self.check(&request.cluster_id)?;
+        let group = &self.remote.group;
+        if !self.is_settled(&*group.read().await.map_err(unavailable)?) {
+            return Err(unavailable("this region is starting"));
+        }
+        let known = group.state_at(Revision(request.after)).unwrap_or_default();
+        let (parts, stream) = mpsc::channel(1);
+        let service = self.clone();
+        tokio::spawn(async move {
+            if let Err(status) = service.export(known, &parts).await {
+                let _ = parts.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn synchronize(
+        &self,
+        request: Request<proto::SynchronizeRequest>,
+    ) -> Result<Response<proto::SynchronizeReply>, Status> {
+        let request = request.into_inner();
+        self.check(&request.cluster_id)?;
+        let (group, caller) = (&self.remote.group, Region(request.region));
+        let imported =
+            group.wait_for(|state| state.regions.imported(&caller).0 >= request.revision);
+        timeout(PATIENCE, imported).await.map_err(unavailable)?;
+        let state = group.read().await.map_err(unavailable)?;
+        let status = group.status();
+        Ok(Response::new(proto::SynchronizeReply {
+            changed: state.regions.changed.0,
+            imported: state.regions.imported(&caller).0,
+            leader: status.leader.map_or(0, |leader| leader.0),
+            raft_term: status.term,
+        }))
+    }
+
+    async fn propose(
+        &self,
+        request: Request<proto::ProposeRequest>,
+    ) -> Result<Response<proto::ProposeReply>, Status> {
+        let request = request.into_inner();
+        self.check(&request.cluster_id)?;
+        let entry = decode_entry(&request.entry);
+        let entry = entry.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let group = &self.remote.group;
+        let result = match group.propose(entry.request, entry.command).await {
+            Ok(reply) => Ok(reply),
+            Err(ProposeError::Rejected(rejection)) => Err(rejection),
+            Err(error) => return Err(unavailable(error)),
+        };
+        Ok(Response::new(proto::ProposeReply {
+            result: postcard::to_extend(&result, Vec::new())
+                .map_err(unavailable)?
+                .into(),
+            changed: group.state().regions.changed.0,
+        }))
+    }
+
+    async fn found(
+        &self,
+        request: Request<proto::FoundRequest>,
+    ) -> Result<Response<proto::FoundReply>, Status> {
+        let request = request.into_inner();
+        self.check(&request.cluster_id)?;
+        let (region, node) = (Region(request.region), NodeId(request.node));
+        let add = RegionCommand::Add {
+            region: region.clone(),
+            node,
+            address: request.address,
+        };
+        let added = self.remote.propose(new_request(), add.into()).await;
+        added.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        info!(%region, founder = %node, "a region was added");
+        let enter = self.remote.group.state().introduction(region);
+        Ok(Response::new(proto::FoundReply {
+            entry: encode(new_request(), enter.into()).into(),
+        }))
+    }
+}

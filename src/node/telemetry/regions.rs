@@ -1,0 +1,39 @@
+//! The regions as metrics. Operators choose their names, so the labels are bounded.
+
+use flotilla_model::State;
+use flotilla_model::region::RegionStatus;
+
+use super::Metrics;
+
+impl Metrics {
+    /// Copies what a state says of regions.
+    pub fn observe_regions(&self, state: &State) {
+        let regions = &state.regions;
+        let own = regions.own_name().and_then(|own| regions.reports.get(own));
+        for (name, record) in &regions.records {
+            let round_trip = own.and_then(|own| own.round_trips_ms.get(name));
+            let revision = if regions.own_name() == Some(name) {
+                regions.changed
+            } else {
+                regions.imported(name)
+            };
+            for (what, value) in [
+                ("serving", i64::from(record.status == RegionStatus::Serving)),
+                ("silent", regions.is_silent(name).into()),
+                ("term", record.term.into()),
+                ("participants", state.participants_in(name).into()),
+                ("round_trip_ms", round_trip.copied().unwrap_or(0).into()),
+                ("revision", i64::try_from(revision.0).unwrap_or(i64::MAX)),
+            ] {
+                let labels = [name.as_str(), what];
+                if record.status == RegionStatus::Removed {
+                    let _ = self.regions.0.remove_label_values(&labels);
+                } else {
+                    self.regions.0.with_label_values(&labels).set(value);
+                }
+            }
+        }
+        let silent = regions.others().map(|(name, _)| regions.is_silent(name));
+        self.island.set(silent.min().unwrap_or(false).into());
+    }
+}

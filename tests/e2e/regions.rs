@@ -1,0 +1,392 @@
+//! Rooms over regions, the server API across them, and what operators do with regions.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::join_all;
+use livekit_protocol as proto;
+use proto::signal_response::Message as Told;
+use serde_json::{Value, json};
+use testkit::client::{Client, Options, Sender};
+use testkit::cluster::{Cluster, Place, flotilla, wait};
+use testkit::room_service::{agent, call};
+use testkit::token;
+use tokio::sync::broadcast::Receiver;
+use tokio::time::timeout;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const ROOM: &str = "world";
+
+type Responses = Receiver<std::sync::Arc<Told>>;
+
+fn place(region: &'static str) -> Place {
+    Place {
+        region,
+        ..Place::here()
+    }
+}
+
+/// One node for each name.
+fn start(regions: &[&'static str]) -> Result<Cluster> {
+    let places: Vec<_> = regions.iter().copied().map(place).collect();
+    Cluster::start_at(
+        &places,
+        &json!({ "cluster": { "region_failure_detection": "3s" } }),
+    )
+}
+
+async fn join(cluster: &Cluster, node: usize, identity: &str) -> Result<Client> {
+    Client::connect(Options::new(
+        &cluster.nodes[node - 1].url,
+        token::join(ROOM, identity, &json!({})),
+    ))
+    .await
+}
+
+fn api(cluster: &Cluster, node: usize, method: &str, mut body: Value) -> Result<Value> {
+    body["room"] = json!(ROOM);
+    call(&cluster.nodes[node - 1].url, method, ROOM, &body)
+}
+
+fn refused<T>(result: Result<T>, text: &str) -> Result<()> {
+    let Err(error) = result else {
+        bail!("not refused with: {text}")
+    };
+    ensure!(
+        format!("{error:#}").contains(text),
+        "{error:#} lacks: {text}"
+    );
+    Ok(())
+}
+
+async fn told(responses: &mut Responses, what: &str, is_it: impl Fn(&Told) -> bool) -> Result<()> {
+    let found = async {
+        while !is_it(&*responses.recv().await?) {}
+        Ok(())
+    };
+    timeout(PATIENCE, found)
+        .await
+        .with_context(|| format!("not told: {what}"))?
+}
+
+async fn dismissed(responses: &mut Responses, reason: proto::DisconnectReason) -> Result<()> {
+    told(
+        responses,
+        reason.as_str_name(),
+        |told| matches!(told, Told::Leave(leave) if leave.reason() == reason),
+    )
+    .await
+}
+
+/// Sends packets that end in `mark` until the listener has one. Returns its track's sid.
+async fn hears(listener: &mut Client, sender: &Sender, mark: u8) -> Result<String> {
+    for count in 0..1500 {
+        sender
+            .write(count * 960, false, vec![0xf8, mark].into())
+            .await?;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        while let Ok(packet) = listener.packets.try_recv() {
+            if packet.payload.ends_with(&[mark]) {
+                return Ok(packet.track);
+            }
+        }
+    }
+    bail!("no packet with mark {mark} arrived")
+}
+
+/// Returns the number of the next message, which must have this text.
+async fn reads(reader: &mut Client, text: &[u8]) -> Result<u32> {
+    let message = timeout(PATIENCE, reader.messages.recv())
+        .await?
+        .context("the session ended")?;
+    ensure!(message.user() == Some(text), "{message:?}");
+    Ok(message.packet.sequence)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_room_works_across_regions_as_within_one() -> Result<()> {
+    let mut cluster = start(&["fra", "nyc", "nyc", "nyc", "sin"])?;
+    let token = token::join(ROOM, "anna", &json!({}));
+    let anna = Client::connect(Options::new(&cluster.nodes[0].url, token.clone())).await?;
+    let mut to_anna = anna.responses();
+    let (track, sender) = anna.publish("tone", "audio/opus").await?;
+    let mut listeners = Vec::new();
+    for node in 2..=5 {
+        let mut listener = join(&cluster, node, &format!("at-{node}")).await?;
+        ensure!(hears(&mut listener, &sender, 1).await? == track.sid);
+        listeners.push((node, listener));
+    }
+    cluster.check_crossings(ROOM)?;
+    anna.send(b"hello", "", true).await?;
+    for (_, listener) in &mut listeners {
+        reads(listener, b"hello").await?;
+    }
+
+    // The gateway of nyc dies, and another node takes its place.
+    let routes = cluster.admin(&["routes"])?;
+    let mut routes = routes["routes"].as_array().into_iter().flatten();
+    let crossing = routes.find(|route| route["from"] == 1 && route["to_region"] == "nyc");
+    let gateway = crossing
+        .and_then(|route| route["to"].as_u64())
+        .context("a gateway")?;
+    cluster.node(gateway).kill()?;
+    listeners.retain(|(node, _)| *node as u64 != gateway);
+    for (_, listener) in &mut listeners {
+        hears(listener, &sender, 2).await?;
+    }
+
+    // A call in one region changes a participant of a second, and a read in the third has the change.
+    let nyc = listeners[0].0;
+    api(
+        &cluster,
+        5,
+        "UpdateParticipant",
+        json!({ "identity": "anna", "metadata": "captain" }),
+    )?;
+    ensure!(
+        api(
+            &cluster,
+            nyc,
+            "GetParticipant",
+            json!({ "identity": "anna" })
+        )?["metadata"]
+            == "captain"
+    );
+    api(
+        &cluster,
+        5,
+        "MutePublishedTrack",
+        json!({ "identity": "anna", "track_sid": track.sid, "muted": true }),
+    )?;
+    told(
+        &mut to_anna,
+        "the mute",
+        |told| matches!(told, Told::Mute(mute) if mute.muted),
+    )
+    .await?;
+    api(
+        &cluster,
+        nyc,
+        "UpdateRoomMetadata",
+        json!({ "metadata": "agenda" }),
+    )?;
+    told(&mut to_anna, "the metadata", |told| {
+        matches!(told, Told::RoomUpdate(proto::RoomUpdate { room: Some(room) }) if room.metadata == "agenda")
+    }).await?;
+    api(
+        &cluster,
+        5,
+        "UpdateParticipant",
+        json!({ "identity": "anna", "permission": { "can_subscribe": true } }),
+    )?;
+    told(&mut to_anna, "the track's end", |told| {
+        matches!(told, Told::TrackUnpublished(_))
+    })
+    .await?;
+    api(&cluster, 1, "SendData", json!({ "data": "aGk=" }))?;
+    reads(&mut listeners[0].1, b"hi").await?;
+
+    api(
+        &cluster,
+        5,
+        "RemoveParticipant",
+        json!({ "identity": "anna" }),
+    )?;
+    dismissed(&mut to_anna, proto::DisconnectReason::ParticipantRemoved).await?;
+    refused(
+        Client::connect(Options::new(&cluster.nodes[nyc - 1].url, token)).await,
+        "401",
+    )?;
+
+    let mut to_first = listeners[2].1.responses();
+    let second = join(&cluster, 1, "at-5").await?;
+    dismissed(&mut to_first, proto::DisconnectReason::DuplicateIdentity).await?;
+    let mut to_second = second.responses();
+    api(&cluster, 5, "DeleteRoom", json!({}))?;
+    dismissed(&mut to_second, proto::DisconnectReason::RoomDeleted).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn joins_in_three_regions_at_once_get_exactly_the_seats_of_the_room() -> Result<()> {
+    let cluster = start(&["fra", "nyc", "sin"])?;
+    api(
+        &cluster,
+        2,
+        "CreateRoom",
+        json!({ "name": ROOM, "max_participants": 2 }),
+    )?;
+    let joins =
+        (0..9).map(async |number| join(&cluster, number % 3 + 1, &format!("p{number}")).await);
+    let (seated, others): (Vec<_>, Vec<_>) =
+        join_all(joins).await.into_iter().partition(Result::is_ok);
+    ensure!(seated.len() == 2, "{} got in", seated.len());
+    others
+        .into_iter()
+        .try_for_each(|other| refused(other, "503"))?;
+    let first = seated[0]
+        .as_ref()
+        .ok()
+        .and_then(|client| client.join.participant.clone());
+    api(
+        &cluster,
+        1,
+        "RemoveParticipant",
+        json!({ "identity": first.context("a participant")?.identity }),
+    )?;
+    join(&cluster, 3, "late").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_join_after_the_loss_of_a_region_gets_the_old_sids() -> Result<()> {
+    let mut cluster = start(&["fra", "nyc", "sin"])?;
+    let mut witness = join(&cluster, 1, "witness").await?;
+    let mut responses = witness.responses();
+    let mut seen = Vec::new();
+    for node in [2, 3] {
+        let anna = join(&cluster, node, "anna").await?;
+        let (track, sender) = anna.publish("tone", "audio/opus").await?;
+        ensure!(hears(&mut witness, &sender, node as u8).await? == track.sid);
+        anna.send(b"first of this client", "", true).await?;
+        let number = reads(&mut witness, b"first of this client").await?;
+        seen.push((
+            anna.join.participant.as_ref().map(|own| own.sid.clone()),
+            track.sid,
+            number,
+        ));
+        cluster.node(2).kill()?;
+        wait(PATIENCE, "nyc is lost", || {
+            Ok(cluster.region_at(3, "nyc")?["status"] == "lost")
+        })?;
+    }
+    ensure!(
+        seen[0].0 == seen[1].0 && seen[0].1 == seen[1].1 && seen[0].2 < seen[1].2,
+        "{seen:?}"
+    );
+    while let Ok(told) = responses.try_recv() {
+        if let Told::Update(update) = &*told {
+            let gone = proto::participant_info::State::Disconnected;
+            ensure!(
+                update.participants.iter().all(|info| info.state() != gone),
+                "{update:?}"
+            );
+        }
+    }
+    cluster.node(2).start()?;
+    wait(PATIENCE, "nyc is back", || {
+        Ok(cluster.region_at(1, "nyc")?["status"] == "serving")
+    })?;
+    ensure!(cluster.region_at(2, "nyc")?["participants"] == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_join_after_a_restart_of_the_only_region_gets_the_old_sid() -> Result<()> {
+    let mut cluster = Cluster::start(1)?;
+    let sid = |client: Client| client.join.participant.map(|own| own.sid);
+    let before = join(&cluster, 1, "anna").await?;
+    cluster.node(1).kill()?;
+    cluster.node(1).start()?;
+    cluster.wait_until_answers(1)?;
+    let after = join(&cluster, 1, "anna").await?;
+    let other_device = join(&cluster, 1, "anna").await?;
+    let before = sid(before);
+    ensure!(sid(after) == before && sid(other_device) != before);
+    Ok(())
+}
+
+/// The regions that a node names for a client, nearest first.
+fn named(cluster: &Cluster, node: usize, path: &str) -> Result<Vec<Value>> {
+    let request = agent().get(format!("{}{path}", cluster.nodes[node - 1].url));
+    let request = request.header(
+        "Authorization",
+        format!("Bearer {}", token::join(ROOM, "a", &json!({}))),
+    );
+    let answer: Value = request.call()?.body_mut().read_json()?;
+    Ok(answer["regions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|info| info["region"].clone())
+        .collect())
+}
+
+#[test]
+fn an_operator_adds_fails_returns_and_removes_a_region() -> Result<()> {
+    let mut cluster = start(&["fra"])?;
+    let config = cluster.node(1).config().display().to_string();
+    let region = |words: &[&str]| flotilla(&[&["region"], words, &["--config", &config]].concat());
+    refused(region(&["fail", "fra"]), "only one region")?;
+    ensure!(named(&cluster, 1, "/settings/regions")? == ["fra"]);
+
+    let nyc = json!({ "cluster": { "region_networks": ["192.0.2.0/24"] } });
+    cluster.add(place("nyc"), &nyc)?;
+    let in_nyc = "/regions/nearest?address=192.0.2.7";
+    ensure!(named(&cluster, 1, in_nyc)? == ["nyc", "fra"]);
+    ensure!(named(&cluster, 1, "/settings/regions")? == ["fra", "nyc"]);
+    refused(
+        agent()
+            .get(format!("{}{in_nyc}", cluster.nodes[0].url))
+            .call()
+            .map_err(Into::into),
+        "401",
+    )?;
+    refused(
+        cluster.add(place("sin"), &json!({ "cluster": { "node_id": 2 } })),
+        "node id 2 is in use in region nyc",
+    )?;
+    refused(
+        region(&["fail", "atlantis"]),
+        "region atlantis does not exist",
+    )?;
+    refused(region(&["remove", "nyc"]), "fail it first")?;
+
+    let health = |cluster: &Cluster| agent().get(&cluster.nodes[1].url).call().is_ok();
+    region(&["fail", "nyc"])?;
+    wait(PATIENCE, "nyc fails its health check", || {
+        Ok(!health(&cluster))
+    })?;
+    ensure!(named(&cluster, 1, in_nyc)? == ["fra"] && region(&["list"])?.contains("failed"));
+    refused(
+        cluster.admin_of(2, &["fail-region", "fra"]),
+        "no other region serves",
+    )?;
+    region(&["return", "nyc"])?;
+    wait(PATIENCE, "nyc passes its health check", || {
+        Ok(health(&cluster))
+    })?;
+
+    let url = format!(
+        "{}/twirp/livekit.RoomService/CreateRoom",
+        cluster.nodes[0].url
+    );
+    let create_in_two = |name: &str| {
+        let request = agent()
+            .post(&url)
+            .header("X-Flotilla-Durability", "two-regions");
+        let request = request.header(
+            "Authorization",
+            token::sign("a", &json!({ "roomCreate": true })),
+        );
+        anyhow::Ok(request.send_json(json!({ "name": name }))?)
+    };
+    create_in_two("safe")?;
+    cluster.node(2).kill()?;
+    refused(create_in_two("unsafe"), "503")?;
+    let elsewhere = cluster.node(2).config().display().to_string();
+    refused(
+        flotilla(&["start", "--config", &elsewhere, "--region", "sin"]),
+        "belongs to region `nyc`",
+    )?;
+
+    // The data centre is built again, and then its old node starts once more.
+    region(&["fail", "nyc"])?;
+    region(&["remove", "nyc"])?;
+    let new = cluster.add(place("nyc"), &nyc)?;
+    ensure!(cluster.admin_of(new, &["room", "unsafe"]).is_ok());
+    cluster.node(2).start()?;
+    wait(PATIENCE, "the old node knows that it is replaced", || {
+        Ok(cluster.region_at(2, "nyc")?["term"] == 6)
+    })?;
+    ensure!(!health(&cluster) && cluster.region_at(1, "nyc")?["nodes"] == json!([new]));
+    cluster.stop()
+}

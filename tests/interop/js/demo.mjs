@@ -1,0 +1,37 @@
+// What the tests of the demo share: its URL, a browser, and pages that have joined a room.
+
+import assert from 'node:assert/strict';
+import { after, before } from 'node:test';
+
+import { launch, until } from './chromium.mjs';
+
+export const url = process.env.FLOTILLA_DEMO_URL;
+assert.ok(url, 'FLOTILLA_DEMO_URL is the URL that `flotilla demo` printed');
+export const artefacts = process.env.FLOTILLA_ARTEFACTS ?? 'artifacts';
+export const python = process.env.FLOTILLA_PYTHON ?? 'python3';
+
+let browser;
+before(async () => {
+  browser = await launch();
+});
+after(async () => browser?.close());
+
+/**
+ * The cluster as a page sees it. A kept-alive connection leads to the node that it was opened to, and
+ * ends with it: as a browser does, this asks again over a new one.
+ */
+export async function cluster(room) {
+  const address = new URL(`/demo/api/cluster?room=${room}`, url);
+  const answer = await fetch(address).catch(() => fetch(address));
+  assert.equal(answer.status, 200);
+  return answer.json();
+}
+
+export async function open(room, identity, node, extra = '') {
+  const page = await browser.newPage({ viewport: { width: 1280, height: 800 } });
+  page.on('pageerror', (error) => console.log(`${identity}: ${error}`));
+  const query = `room=${room}&identity=${identity}&node=${node}&join=1${extra}`;
+  await page.goto(new URL(`/demo/?${query}`, url).href);
+  await until(page, () => window.flotilla?.room?.state === 'connected', null, 20, `${identity} is in`);
+  return page;
+}

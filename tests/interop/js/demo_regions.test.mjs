@@ -1,0 +1,114 @@
+// `make demo REGIONS=3` as a newcomer sees it: pages, a Python client and a Node client talk across
+// three regions, and the page's button kills one region after the other.
+
+import assert from 'node:assert/strict';
+import { execFileSync, spawn } from 'node:child_process';
+import { createInterface } from 'node:readline';
+import { test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { TokenSource } from 'livekit-client';
+
+import { until } from './chromium.mjs';
+import { artefacts, cluster, open, python, url } from './demo.mjs';
+
+const room = 'world';
+
+async function eventually(what, condition) {
+  const deadline = Date.now() + 40_000;
+  while (!(await condition())) {
+    assert.ok(Date.now() < deadline, what);
+    await sleep(200);
+  }
+}
+
+/** Starts an SDK's process. It joins where the token endpoint of `node` sends it. */
+async function agent(context, identity, node, program, script) {
+  const { token } = await (await fetch(new URL(`/demo/api/session?room=${room}&identity=${identity}`, url))).json();
+  const headers = { Authorization: `Bearer ${token}` };
+  const source = TokenSource.endpoint(`${node.client_url}/regions/token`, { headers });
+  const { serverUrl, participantToken } = await source.fetch({ roomName: room });
+  const child = spawn(program, [script], { stdio: ['pipe', 'pipe', 'inherit'] });
+  context.after(() => child.kill());
+  const lines = [];
+  createInterface({ input: child.stdout }).on('line', (line) => {
+    if (line.startsWith('{"kind"')) lines.push(JSON.parse(line));
+  });
+  child.stdin.write(`${JSON.stringify({ do: 'join', url: serverUrl, token: participantToken, hears: null, pause: 500 })}\n`);
+  await eventually(`${identity} joins`, () => lines.some(({ name }) => name === 'joined'));
+  return lines;
+}
+
+/** Decoded frames and audio energy that a page has of a participant. */
+const received = (page, identity) =>
+  page.evaluate(async (who) => {
+    const sum = { frames: 0, energy: 0 };
+    for (const { track } of window.flotilla.room.remoteParticipants.get(who)?.trackPublications.values() ?? []) {
+      for (const entry of (await track?.receiver?.getStats())?.values() ?? []) {
+        if (entry.type !== 'inbound-rtp') continue;
+        sum.frames += entry.framesDecoded ?? 0;
+        sum.energy += entry.totalAudioEnergy ?? 0;
+      }
+    }
+    return sum;
+  }, identity);
+
+async function pageGets(page, identity) {
+  let before = await received(page, identity);
+  await eventually(`a page sees and hears ${identity}`, async () => {
+    const now = await received(page, identity);
+    // The counters begin again with a new stream.
+    if (now.frames < before.frames || now.energy < before.energy) before = now;
+    return now.frames > before.frames + 20 && now.energy > before.energy + 0.001;
+  });
+}
+
+async function agentGets(lines, sender) {
+  const from = lines.length;
+  const count = (media) => lines.slice(from).filter((line) => line.sender === sender && line.media === media).length;
+  await eventually(`an SDK sees and hears ${sender}`, () => count('audio') > 4 && count('video') > 4);
+}
+
+test('three SDKs talk across three regions, and go on when regions are killed', { timeout: 240_000 }, async (context) => {
+  const [fra, nyc, sin] = (await cluster(room)).nodes;
+  assert.deepEqual([fra.region, nyc.region, sin.region], ['fra', 'nyc', 'sin']);
+  const anna = await open(room, 'anna', fra.id, '&source=none');
+  const ben = await open(room, 'ben', nyc.id);
+  const py = await agent(context, 'py', nyc, python, '../python/agent.py');
+  const js = await agent(context, 'js', sin, process.execPath, 'agent_node.mjs');
+  const allFlows = () =>
+    Promise.all([
+      ...['ben', 'py', 'js'].map((identity) => pageGets(anna, identity)),
+      ...['py', 'js'].map((identity) => pageGets(ben, identity)),
+      agentGets(py, 'js'),
+      agentGets(js, 'py'),
+    ]);
+  const admin = (...words) =>
+    JSON.parse(execFileSync(process.env.FLOTILLA_BIN, ['admin', '--json', ...words], { encoding: 'utf8' }));
+  const sids = () => admin('participants', room).participants.map(({ sid }) => sid);
+
+  await allFlows();
+  const crossings = admin('routes', room).routes.map((route) => `${route.track} ${route.from_region} ${route.to_region}`);
+  assert.equal(crossings.length, 12, 'six tracks go to two other regions each');
+  assert.equal(new Set(crossings).size, 12);
+  assert.ok(admin('regions').regions[0].round_trips_ms.nyc >= 80, 'the regions are apart');
+  await until(anna, () => document.querySelector('[data-identity="js"]').textContent.includes('sin'), null, 10, 'the region is shown');
+  await until(anna, () => window.flotilla.room.activeSpeakers.length > 0, null, 20, 'speakers of other regions');
+  const before = sids();
+
+  for (const region of [nyc, sin]) {
+    await anna.click(`#nodes tr:nth-child(${region.id}) button.kill`);
+    await eventually(`the people of ${region.region} move`, () =>
+      admin('participants', room).participants.every(({ home }) => home !== region.id),
+    );
+    await allFlows();
+    await eventually(`${region.region} is back`, () =>
+      admin('regions').regions.every(({ status, leader }) => status === 'serving' && leader),
+    );
+    assert.deepEqual(sids(), before);
+    for (const page of [anna, ben]) {
+      assert.doesNotMatch((await page.locator('#log li').allTextContents()).join(), /left|disconnected/);
+    }
+  }
+  await anna.screenshot({ path: `${artefacts}/regions.png`, fullPage: true });
+});

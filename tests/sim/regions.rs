@@ -1,0 +1,276 @@
+//! Five to ten regions on a virtual clock, with seeded delays, clients and faults.
+//!
+//! ```text
+//! real       state, export, encoding, mirror, judge of regions, orphans, relays
+//! modelled   a region's log (it commits at once), feeds, clients
+//! ```
+//! What happens inside one region is the subject of [`crate::world`]. Feeds have no detours here, so
+//! a bad link is worse than in a real cluster.
+
+mod clients;
+mod faults;
+mod feed;
+mod invariants;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use flotilla_control::fixture::regions::Site;
+use flotilla_control::orphans::Orphans;
+use flotilla_control::regions::{Observations, RegionJudge};
+use flotilla_model::command::Command;
+use flotilla_model::participant::LeaveReason;
+use flotilla_model::region::{RegionCommand, RegionStatus, Report};
+
+use crate::rng::Rng;
+use crate::time::{Base, Time, ms};
+use clients::Client;
+use feed::Feed;
+pub use invariants::Violation;
+use invariants::Watch;
+
+/// Milliseconds since the start of a run.
+type Ms = u64;
+
+const STEP: Ms = 20;
+/// Faults and clients' changes end here.
+const CALM_FROM: Ms = 120_000;
+/// Time for an orphan to leave, and for a record that it had displaced to come back.
+const END: Ms = CALM_FROM + 50_000;
+const DETECTION: Duration = Duration::from_secs(5);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A defect that a run can have on purpose.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RegionBug {
+    /// A leader goes on after a gap in a feed.
+    GapIgnored,
+    /// Tombstones are not exported.
+    NoTombstones,
+    /// A region that starts again exports its orphans as if they had clients.
+    OrphansExported,
+    /// A participant leaves as soon as its former region withdraws it.
+    WithdrawnLeaves,
+    /// One region's silence is enough for the verdict.
+    VerdictAlone,
+    /// The participants of a silent region leave at once.
+    EvictsEarly,
+    /// Records that have lost are not tried again.
+    LosersForgotten,
+    /// A takeover by another region does not raise the term.
+    TermNotRaised,
+    /// Changes wait for the feed's heartbeat.
+    LateBatches,
+    /// Tracks go straight to each node of another region.
+    NoGateway,
+}
+
+impl RegionBug {
+    /// All of them.
+    pub const ALL: [Self; 10] = [
+        Self::GapIgnored,
+        Self::NoTombstones,
+        Self::OrphansExported,
+        Self::WithdrawnLeaves,
+        Self::VerdictAlone,
+        Self::EvictsEarly,
+        Self::LosersForgotten,
+        Self::TermNotRaised,
+        Self::LateBatches,
+        Self::NoGateway,
+    ];
+
+    /// The first seed that has a violation with this bug and none without it.
+    #[must_use]
+    pub fn catch(self, seeds: u64) -> Option<(u64, Violation)> {
+        let mut found = (0..seeds).filter_map(|seed| Some((seed, run(seed, Some(self)).err()?)));
+        found.find(|(seed, _)| run(*seed, None).is_ok())
+    }
+}
+
+/// How often each notable thing happened.
+pub type Coverage = BTreeMap<&'static str, u64>;
+
+/// Runs one seed.
+///
+/// # Errors
+/// The first invariant that broke.
+pub fn run(seed: u64, bug: Option<RegionBug>) -> Result<Coverage, Violation> {
+    let mut planet = Planet::new(seed, bug);
+    while planet.now < END {
+        planet.step()?;
+    }
+    planet.check_agreement()?;
+    Ok(planet.coverage)
+}
+
+/// Runs seeds on several threads. Returns what they covered, and the seeds that failed.
+#[must_use]
+pub fn run_seeds(seeds: std::ops::Range<u64>, threads: usize) -> (Coverage, Vec<(u64, Violation)>) {
+    let (mut coverage, mut failed) = (Coverage::new(), Vec::new());
+    let (done, outcomes) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        for thread in 0..threads {
+            let (mut own, done) = (seeds.clone().skip(thread).step_by(threads), done.clone());
+            scope.spawn(move || own.try_for_each(|seed| done.send((seed, run(seed, None)))));
+        }
+    });
+    for (seed, outcome) in outcomes.try_iter() {
+        match outcome {
+            Ok(met) => met
+                .into_iter()
+                .for_each(|(what, count)| *coverage.entry(what).or_default() += count),
+            Err(violation) => failed.push((seed, violation)),
+        }
+    }
+    (coverage, failed)
+}
+
+/// A region, and what its processes hold in memory.
+struct Region {
+    site: Site,
+    /// When its processes start again, while they are gone.
+    down_until: Option<Ms>,
+    judge: RegionJudge,
+    seen: Observations,
+    orphans: [Orphans; 3],
+}
+
+impl Region {
+    fn new(now: Instant, site: Site) -> Self {
+        Self {
+            orphans: site.nodes.map(|node| Orphans::new(node, RESUME_TIMEOUT)),
+            site,
+            down_until: None,
+            judge: RegionJudge::new(now, DETECTION, Report::default()),
+            seen: Observations::default(),
+        }
+    }
+
+    const fn is_up(&self) -> bool {
+        self.down_until.is_none()
+    }
+}
+
+struct Planet {
+    base: Base,
+    now: Ms,
+    rng: Rng,
+    bug: Option<RegionBug>,
+    regions: Vec<Region>,
+    /// By exporting region, then by importing region.
+    feeds: Vec<Vec<Feed>>,
+    clients: Vec<Client>,
+    watch: Watch,
+    coverage: Coverage,
+}
+
+impl Planet {
+    fn new(seed: u64, bug: Option<RegionBug>) -> Self {
+        let (mut rng, base) = (Rng::new(seed), Base::new());
+        let count = rng.range(5, 10);
+        let regions = Site::cluster(count)
+            .into_iter()
+            .map(|site| Region::new(base.instant(Time(0)), site));
+        Self {
+            base,
+            now: 0,
+            bug,
+            regions: regions.collect(),
+            // From neighbouring cities to opposite sides of the earth.
+            feeds: (0..count)
+                .map(|_| (0..count).map(|_| Feed::new(rng.range(5, 160))).collect())
+                .collect(),
+            clients: (0..clients::COUNT).map(Client::new).collect(),
+            watch: Watch::default(),
+            coverage: Coverage::new(),
+            rng,
+        }
+    }
+
+    fn instant(&self) -> Instant {
+        self.base.instant(Time(ms(self.now)))
+    }
+
+    fn has(&self, bug: RegionBug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    fn met(&mut self, what: &'static str) {
+        *self.coverage.entry(what).or_default() += 1;
+    }
+
+    fn any_region(&mut self) -> usize {
+        self.rng.below(self.regions.len() as u64) as usize
+    }
+
+    fn step(&mut self) -> Result<(), Violation> {
+        self.now += STEP;
+        self.step_faults()?;
+        self.step_clients();
+        for at in 0..self.regions.len() {
+            self.regions[at].site.clock.0 += STEP;
+            for from in (0..self.regions.len()).filter(|from| *from != at) {
+                self.step_feed(from, at);
+            }
+            if self.regions[at].is_up() && self.now.is_multiple_of(200) {
+                self.judge(at)?;
+                self.expire(at);
+            }
+            self.follow_events(at)?;
+        }
+        self.check_lag()
+    }
+
+    fn judge(&mut self, at: usize) -> Result<(), Violation> {
+        let now = self.instant();
+        let Region {
+            site, judge, seen, ..
+        } = &mut self.regions[at];
+        let mut commands = judge.look(now, &site.state, seen);
+        let regions = &site.state.regions;
+        for (name, record) in regions.others().filter(|(name, _)| regions.is_silent(name)) {
+            let (region, term) = (name.clone(), record.term);
+            match self.bug {
+                Some(RegionBug::VerdictAlone) => commands.push(RegionCommand::SetStatus {
+                    region,
+                    term,
+                    status: RegionStatus::Lost,
+                }),
+                Some(RegionBug::EvictsEarly) => commands.push(RegionCommand::Evict(region)),
+                _ => {}
+            }
+        }
+        for command in commands {
+            self.check_decision(at, &command)?;
+            self.regions[at].site.apply(command);
+        }
+        Ok(())
+    }
+
+    /// Meets deadlines, and lets participants without a client leave.
+    fn expire(&mut self, at: usize) {
+        let now = self.instant();
+        let Region { site, orphans, .. } = &mut self.regions[at];
+        if site
+            .state
+            .next_deadline()
+            .is_some_and(|due| due <= site.clock)
+        {
+            site.done(Command::Expire);
+        }
+        for orphans in orphans {
+            let has_client =
+                |_: &_, sid: &_| self.clients.iter().any(|client| client.is_at(at, sid));
+            for orphan in orphans.look(now, &site.state, has_client) {
+                site.done(Command::Depart {
+                    room: orphan.room,
+                    identity: orphan.identity,
+                    sid: orphan.sid,
+                    epoch: orphan.epoch,
+                    reason: LeaveReason::SignalClose,
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Clients that join, publish, write, move and leave, and the server API beside them.
+
+use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate};
+use flotilla_model::event::RoomEvent;
+use flotilla_model::fixture;
+use flotilla_model::id::ParticipantSid;
+use flotilla_model::participant::LeaveReason;
+
+use super::{CALM_FROM, Ms, Planet};
+
+pub(super) const COUNT: usize = 20;
+/// Fewer than there are clients, so that identities collide.
+const IDENTITIES: usize = 18;
+
+pub(super) struct Client {
+    pub(super) room: &'static str,
+    pub(super) identity: String,
+    pub(super) session: Option<Session>,
+    acts_at: Ms,
+}
+
+pub(super) struct Session {
+    pub(super) sid: ParticipantSid,
+    /// The region that serves it, or did so last.
+    pub(super) region: usize,
+    pub(super) is_connected: bool,
+    /// When it last connected or lost its connection.
+    pub(super) since: Ms,
+    /// It came straight from a region that had served it for a while.
+    pub(super) came_from: Option<usize>,
+    /// The highest term that it has had.
+    pub(super) term_max: u64,
+    /// Its region went on from an old copy, under a term that is not the highest.
+    pub(super) is_outdated: bool,
+}
+
+impl Client {
+    pub(super) fn new(number: usize) -> Self {
+        Self {
+            room: ["hall", "stage", "porch"][number % 3],
+            identity: format!("p{}", number % IDENTITIES),
+            session: None,
+            acts_at: 0,
+        }
+    }
+
+    pub(super) fn is_at(&self, region: usize, sid: &ParticipantSid) -> bool {
+        let session = self.session.as_ref();
+        session.is_some_and(|session| {
+            session.is_connected && session.region == region && session.sid == *sid
+        })
+    }
+}
+
+impl Planet {
+    pub(super) fn step_clients(&mut self) {
+        for index in 0..COUNT {
+            let client = &mut self.clients[index];
+            if client.acts_at > self.now {
+                continue;
+            }
+            client.acts_at = self.now + self.rng.range(100, 12_000);
+            let is_connected = client.session.as_ref().map(|session| session.is_connected);
+            let at = self.any_region();
+            match is_connected {
+                Some(false) => self.come_back(index, at),
+                _ if self.now >= CALM_FROM => {}
+                Some(true) => self.act(index, at),
+                None => self.join(index, at),
+            }
+        }
+    }
+
+    /// Some clients of a region lose their connections. Most come back soon, some never.
+    pub(super) fn disconnect(&mut self, region: usize, per_mille: u64) {
+        for index in 0..COUNT {
+            let client = &mut self.clients[index];
+            if let Some(session) = &mut client.session
+                && session.region == region
+                && self.rng.per_mille(per_mille)
+            {
+                (session.is_connected, session.since) = (false, self.now);
+                let longest = if self.rng.per_mille(200) {
+                    43_000
+                } else {
+                    3_000
+                };
+                client.acts_at = CALM_FROM.min(self.now + self.rng.range(20, longest));
+                if self.rng.per_mille(200) {
+                    self.end_session(index);
+                    self.clients[index].acts_at = CALM_FROM;
+                }
+            }
+        }
+    }
+
+    fn end_session(&mut self, index: usize) {
+        if let Some(session) = self.clients[index].session.take() {
+            self.watch.ended.insert(session.sid, self.now);
+        }
+    }
+
+    fn join_of(&mut self, index: usize, at: usize, sid: ParticipantSid) -> Box<Join> {
+        let (client, site) = (&self.clients[index], &self.regions[at].site);
+        let home = site.nodes[self.rng.below(3) as usize];
+        let create = CreateRoom {
+            sid: format!("RM_{sid}").into(),
+            ..fixture::create(client.room)
+        };
+        Box::new(Join {
+            sid,
+            create: Some(create),
+            token_issued_at: site.clock,
+            ..fixture::join_of(client.room, &client.identity, home.0)
+        })
+    }
+
+    fn join(&mut self, index: usize, at: usize) {
+        let sid = ParticipantSid::from(format!("PA_{index}_{}", self.now));
+        let join = self.join_of(index, at, sid.clone());
+        let (room, identity) = (join.room.clone(), join.identity.clone());
+        let region = &mut self.regions[at];
+        if !region.is_up() || region.site.apply(Command::Join(join)).result.is_err() {
+            return;
+        }
+        region.site.done(Command::Activate {
+            room,
+            identity,
+            sid: sid.clone(),
+        });
+        let since = self.now;
+        self.clients[index].session = Some(Session {
+            sid,
+            region: at,
+            is_connected: true,
+            since,
+            came_from: None,
+            term_max: 0,
+            is_outdated: false,
+        });
+    }
+
+    /// Resumes in a region, or joins anew there under the old sid.
+    fn come_back(&mut self, index: usize, at: usize) {
+        let Some(sid) = self.clients[index]
+            .session
+            .as_ref()
+            .map(|session| session.sid.clone())
+        else {
+            return;
+        };
+        if !self.regions[at].is_up() {
+            self.clients[index].acts_at = self.now + 300;
+            return;
+        }
+        let join = self.join_of(index, at, sid.clone());
+        let Client {
+            room,
+            identity,
+            session: Some(session),
+            ..
+        } = &mut self.clients[index]
+        else {
+            return;
+        };
+        let rejoins = !self.regions[session.region].is_up() && self.rng.per_mille(500);
+        let site = &mut self.regions[at].site;
+        let is_taken = site
+            .participant(room, identity)
+            .is_some_and(|present| present.sid == sid)
+            && if rejoins {
+                site.apply(Command::Rejoin(join)).result.is_ok()
+            } else {
+                site.resume(room, identity, join.home)
+            };
+        let Some(present) = site.participant(room, identity).filter(|_| is_taken) else {
+            return self.end_session(index);
+        };
+        let term = present.epoch.term();
+        if session.region != at || term > session.term_max {
+            session.is_outdated = term <= session.term_max;
+        }
+        session.term_max = session.term_max.max(term);
+        session.came_from =
+            (session.is_connected && self.now > session.since + 3_000).then_some(session.region);
+        (session.region, session.is_connected, session.since) = (at, true, self.now);
+        self.met(if rejoins { "rejoin" } else { "resume" });
+    }
+
+    fn act(&mut self, index: usize, other: usize) {
+        let client = &self.clients[index];
+        let Some(session) = &client.session else {
+            return;
+        };
+        let (room, identity) = (client.room.into(), client.identity.as_str().into());
+        let (own, sid) = (session.region, session.sid.clone());
+        let (at, command) = match self.rng.below(100) {
+            0..20 => return self.come_back(index, other),
+            20..25 => (own, fixture::leave(client.room, &client.identity)),
+            25..35 => {
+                let track = Box::new(fixture::track(&format!("TR_{index}_{}", self.now)));
+                (
+                    own,
+                    Command::PublishTrack {
+                        room,
+                        identity,
+                        sid,
+                        track,
+                    },
+                )
+            }
+            35..45 => (
+                other,
+                Command::SetRoomMetadata {
+                    room,
+                    metadata: self.now.to_string(),
+                },
+            ),
+            45..47 => {
+                let revoke_before = Some(self.regions[other].site.clock);
+                (
+                    other,
+                    Command::Leave {
+                        room,
+                        identity,
+                        sid: None,
+                        reason: LeaveReason::ParticipantRemoved,
+                        revoke_before,
+                    },
+                )
+            }
+            47 if self.rng.per_mille(300) => (other, Command::DeleteRoom { room }),
+            _ => {
+                let update = ParticipantUpdate {
+                    metadata: Some(self.now.to_string()),
+                    ..ParticipantUpdate::default()
+                };
+                self.watch.writes.push_back((self.now, index));
+                (
+                    own,
+                    Command::UpdateParticipant {
+                        room,
+                        identity,
+                        update,
+                    },
+                )
+            }
+        };
+        if self.regions[at].is_up() {
+            self.regions[at].site.apply(command);
+        }
+    }
+
+    /// A session tells its client to leave, or to resume.
+    pub(super) fn tell_client(&mut self, at: usize, event: &RoomEvent) {
+        let (RoomEvent::ParticipantLeft { participant, .. }
+        | RoomEvent::ParticipantMoved(participant)) = event
+        else {
+            return;
+        };
+        let Some(index) = self
+            .clients
+            .iter()
+            .position(|client| client.is_at(at, &participant.sid))
+        else {
+            return;
+        };
+        if matches!(event, RoomEvent::ParticipantLeft { .. }) {
+            self.end_session(index);
+        } else if participant.presence.awaits_client || participant.presence.imported_from.is_some()
+        {
+            self.come_back(index, at);
+        }
+    }
+}

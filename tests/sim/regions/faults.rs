@@ -1,0 +1,144 @@
+//! What goes wrong with regions. Faults overlap, and all of them end with the calm.
+
+use flotilla_model::cluster::{LossCause, Node};
+use flotilla_model::command::Command;
+use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
+use flotilla_model::id::NodeId;
+use flotilla_model::region::{RegionCommand, RegionStatus};
+
+use super::{CALM_FROM, Planet, Region, Violation};
+
+impl Planet {
+    pub(super) fn step_faults(&mut self) -> Result<(), Violation> {
+        for at in 0..self.regions.len() {
+            if self.regions[at]
+                .down_until
+                .is_some_and(|until| until <= self.now)
+            {
+                let site = &mut self.regions[at].site;
+                site.state = decode_snapshot(&encode_snapshot(&site.state)).expect("decodes");
+                site.restart();
+                self.change_leader(at);
+                self.feeds[at]
+                    .iter_mut()
+                    .for_each(|feed| feed.begin_anew(self.now));
+            }
+            if self.now == CALM_FROM + 10_000 {
+                self.set_status(at, at, RegionStatus::Failed, RegionStatus::Serving);
+            }
+        }
+        if self.now < CALM_FROM && self.rng.per_mille(4) {
+            self.inject()?;
+        }
+        Ok(())
+    }
+
+    fn inject(&mut self) -> Result<(), Violation> {
+        let (at, other) = (self.any_region(), self.any_region());
+        let longest = if self.rng.per_mille(300) {
+            110_000
+        } else {
+            15_000
+        };
+        let until = CALM_FROM.min(self.now + self.rng.range(200, longest));
+        if !self.regions[at].is_up() {
+            return Ok(());
+        }
+        let site = &mut self.regions[at].site;
+        let fault = match self.rng.below(12) {
+            0 | 1 => {
+                self.regions[at].down_until = Some(until);
+                self.disconnect(at, 1000);
+                "region gone"
+            }
+            2 | 3 => {
+                for other in 0..self.regions.len() {
+                    self.feeds[at][other].cut_until = until;
+                    self.feeds[other][at].cut_until = until;
+                }
+                self.disconnect(at, 400);
+                "island"
+            }
+            4 => {
+                self.feeds[at][other].cut_until = until;
+                if self.rng.per_mille(500) {
+                    self.feeds[other][at].cut_until = until;
+                }
+                "bad link"
+            }
+            5 => {
+                // A log's time never falls, so the other regions are behind from now on.
+                site.clock.0 += self.rng.range(100, 15_000);
+                "wrong clock"
+            }
+            6 => {
+                self.change_leader(at);
+                "new leader"
+            }
+            7 | 8 => {
+                self.feeds[at].iter_mut().for_each(|feed| feed.skips = true);
+                "lost batch"
+            }
+            9 => {
+                let node = site.nodes[other % 3];
+                let boot = site.state.nodes[&node].boot;
+                site.done(Command::NodeLost {
+                    node,
+                    boot,
+                    cause: LossCause::Crashed,
+                });
+                site.done(Command::PutNode(site.node(node)));
+                "node lost"
+            }
+            10 => {
+                self.set_status(at, other, RegionStatus::Serving, RegionStatus::Failed);
+                self.set_status(other, at, RegionStatus::Serving, RegionStatus::Failed);
+                "operators fail each other"
+            }
+            _ => {
+                let old = Node {
+                    version: "0.1.0+log6.mesh4".to_owned(),
+                    ..site.node(NodeId(999))
+                };
+                let is_refused = site.apply(Command::PutNode(old)).result.is_err();
+                self.hold("versions", is_refused, || {
+                    "a node that knows no regions got in".to_owned()
+                })?;
+                "node of the version before"
+            }
+        };
+        self.met(fault);
+        Ok(())
+    }
+
+    /// The new leader has nothing but the log.
+    fn change_leader(&mut self, at: usize) {
+        let before = self.regions.remove(at);
+        let was_up = before.is_up();
+        let mut region = Region::new(self.instant(), before.site);
+        region.site.mirrors.clear();
+        if was_up {
+            region.orphans = before.orphans;
+        }
+        self.regions.insert(at, region);
+        self.feeds
+            .iter_mut()
+            .for_each(|feeds| feeds[at].begin_anew(self.now));
+    }
+
+    /// An operator in region `at` changes a region that has the status `from`.
+    fn set_status(&mut self, at: usize, of: usize, from: RegionStatus, status: RegionStatus) {
+        let region = self.regions[of].site.name.clone();
+        let asked = &mut self.regions[at];
+        if let Ok(record) = asked.site.state.region(&region)
+            && record.status == from
+            && asked.is_up()
+        {
+            asked.site.apply(RegionCommand::SetStatus {
+                term: record.term,
+                region,
+                status,
+            });
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The feed from one region to another: batches with a delay, which a cut or a restart breaks.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use flotilla_model::State;
+use flotilla_model::command::Command;
+use flotilla_model::encoding::{decode_batch, encode_batch};
+use flotilla_model::export::{Batch, Key, Record};
+use flotilla_model::id::Epoch;
+use flotilla_model::participant::LeaveReason;
+
+use super::{Ms, Planet, RegionBug};
+use crate::time::Time;
+
+const HEARTBEAT: Ms = 500;
+
+#[derive(Default)]
+pub(super) struct Feed {
+    delay: Ms,
+    pub(super) cut_until: Ms,
+    /// The next batch with records gets lost.
+    pub(super) skips: bool,
+    /// When it was last broken.
+    pub(super) broken_at: Ms,
+    /// When a batch last arrived.
+    pub(super) heard_at: Ms,
+    sent: State,
+    sent_at: Ms,
+    /// The exporter's state at the last batch that arrived.
+    received: State,
+    in_flight: VecDeque<(Ms, Vec<u8>, State)>,
+}
+
+impl Feed {
+    pub(super) fn new(delay: Ms) -> Self {
+        Self {
+            delay,
+            ..Self::default()
+        }
+    }
+
+    /// Ends the stream. The next one continues after the last batch that arrived.
+    fn reopen(&mut self, now: Ms) {
+        self.in_flight.clear();
+        if self.sent.revision != self.received.revision {
+            self.sent = self.received.clone();
+        }
+        self.broken_at = now;
+    }
+
+    /// The next stream begins with the whole export.
+    pub(super) fn begin_anew(&mut self, now: Ms) {
+        self.received = State::default();
+        self.reopen(now);
+    }
+}
+
+impl Planet {
+    pub(super) fn step_feed(&mut self, from: usize, to: usize) {
+        let (now, is_late) = (self.now, self.has(RegionBug::LateBatches));
+        let (exporter, importer) = (&self.regions[from], &self.regions[to]);
+        let feed = &mut self.feeds[from][to];
+        let is_known = feed.heard_at > 0 || importer.site.state.region(&exporter.site.name).is_ok();
+        if !exporter.is_up() || !importer.is_up() || !is_known || now < feed.cut_until {
+            return feed.reopen(now);
+        }
+        let state = &exporter.site.state;
+        if now >= feed.sent_at + HEARTBEAT || state.revision > feed.sent.revision && !is_late {
+            let batch = state.export_since(&feed.sent).expect("has regions");
+            (feed.sent, feed.sent_at) = (state.clone(), now);
+            if batch.records.is_empty() || !std::mem::take(&mut feed.skips) {
+                feed.in_flight
+                    .push_back((now + feed.delay, encode_batch(&batch), state.clone()));
+            } else {
+                feed.broken_at = now;
+            }
+        }
+        while let Some((_, bytes, state)) = self.feeds[from][to]
+            .in_flight
+            .pop_front_if(|(due, ..)| *due <= now)
+        {
+            self.receive(from, to, decode_batch(&bytes).expect("decodes"), state);
+        }
+    }
+
+    fn receive(&mut self, from: usize, to: usize, mut batch: Batch, state: State) {
+        self.plant(from, to, &mut batch);
+        let (name, now) = (self.regions[from].site.name.clone(), self.instant());
+        let told = if self.has(RegionBug::LosersForgotten) {
+            self.base.instant(Time(0))
+        } else {
+            now
+        };
+        let (importer, feed) = (&mut self.regions[to], &mut self.feeds[from][to]);
+        if importer.site.import(told, &name, batch).is_ok() {
+            importer.seen.heard.insert(name, now);
+            (feed.received, feed.heard_at) = (state, self.now);
+        } else {
+            feed.reopen(self.now);
+            self.met("gap refused");
+        }
+    }
+
+    fn plant(&mut self, from: usize, to: usize, batch: &mut Batch) {
+        match self.bug {
+            Some(RegionBug::GapIgnored) => batch.after = self.feeds[from][to].received.revision,
+            Some(RegionBug::NoTombstones) => batch
+                .records
+                .retain(|record| !matches!(record, Record::Tombstone(..))),
+            Some(RegionBug::WithdrawnLeaves) => {
+                let name = self.regions[from].site.name.clone();
+                let site = &mut self.regions[to].site;
+                for key in batch.withdrawn.clone() {
+                    if let Key::Participant(room, identity) = key
+                        && site
+                            .participant(room.as_str(), identity.as_str())
+                            .is_some_and(|p| p.presence.is_from(&name))
+                    {
+                        site.done(Command::Leave {
+                            room,
+                            identity,
+                            sid: None,
+                            reason: LeaveReason::Unknown,
+                            revoke_before: None,
+                        });
+                    }
+                }
+            }
+            _ => {}
+        }
+        for record in &mut batch.records {
+            match (self.bug, record) {
+                (Some(RegionBug::OrphansExported), Record::Participant(_, _, presence, _)) => {
+                    presence.awaits_client = false
+                }
+                (Some(RegionBug::TermNotRaised), Record::Participant(_, moved, ..))
+                    if moved.epoch.term() > 0 =>
+                {
+                    Arc::make_mut(moved).epoch = Epoch(1_000_000);
+                }
+                _ => {}
+            }
+        }
+    }
+}

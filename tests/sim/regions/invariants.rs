@@ -1,0 +1,255 @@
+//! What must hold among regions: at every step, and after the calm.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
+use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::id::{ParticipantSid, Region};
+use flotilla_model::participant::{LeaveReason, Participant};
+use flotilla_model::region::{RegionCommand, RegionStatus};
+
+use super::{Ms, Planet, RegionBug};
+
+/// The promise: a change is in the other regions within this time.
+const LAG_MAX: Ms = 300;
+/// The promise: participants of a silent region have this long to come back.
+const GRACE: Ms = 60_000;
+/// A feed has caught up when it has worked for this long.
+const STEADY: Ms = 3_000;
+/// A client that is gone for this long is nowhere waited for, unless its region was down meanwhile.
+const FORGOTTEN: Ms = 25_000;
+
+/// A broken invariant.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Violation {
+    /// Its name.
+    pub invariant: &'static str,
+    at: Ms,
+    text: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {} ms: {}", self.invariant, self.at, self.text)
+    }
+}
+
+/// What the invariants remember.
+#[derive(Default)]
+pub(super) struct Watch {
+    /// When each session's client went away for good.
+    pub(super) ended: BTreeMap<ParticipantSid, Ms>,
+    /// Recent writes: their time, which is also their value, and the client.
+    pub(super) writes: VecDeque<(Ms, usize)>,
+    /// Sessions that each region has seen end for good.
+    buried: BTreeSet<(usize, ParticipantSid)>,
+}
+
+impl Planet {
+    pub(super) fn hold(
+        &self,
+        invariant: &'static str,
+        holds: bool,
+        text: impl FnOnce() -> String,
+    ) -> Result<(), Violation> {
+        holds.then_some(()).ok_or_else(|| Violation {
+            invariant,
+            at: self.now,
+            text: text(),
+        })
+    }
+
+    fn is_steady(&self, from: usize, to: usize) -> bool {
+        from == to || self.now > self.feeds[from][to].broken_at + STEADY
+    }
+
+    fn index_of(&self, name: &Region) -> usize {
+        self.regions
+            .iter()
+            .position(|region| region.site.name == *name)
+            .expect("is a region")
+    }
+
+    pub(super) fn follow_events(&mut self, at: usize) -> Result<(), Violation> {
+        let mut has_new_routes = false;
+        for event in std::mem::take(&mut self.regions[at].site.events) {
+            let Event::Room { change, .. } = event else {
+                continue;
+            };
+            match &change {
+                RoomEvent::ParticipantLeft {
+                    participant,
+                    reason,
+                } => self.check_departure(at, participant, *reason)?,
+                RoomEvent::ParticipantJoined(participant) => {
+                    self.check_arrival(at, &participant.sid)?
+                }
+                RoomEvent::RoutesChanged => has_new_routes = true,
+                _ => {}
+            }
+            self.tell_client(at, &change);
+        }
+        if !has_new_routes {
+            return Ok(());
+        }
+        let site = &self.regions[at].site;
+        let checked = site.check_routes(|room, track| match self.bug {
+            Some(RegionBug::NoGateway) => room.routes.get(track).cloned().unwrap_or_default(),
+            _ => site.state.relays(room, track).into_owned(),
+        });
+        checked.or_else(|text| self.hold("routes", false, || text))
+    }
+
+    /// No region that hears a client's region sees the client leave.
+    fn check_departure(
+        &mut self,
+        at: usize,
+        left: &Participant,
+        reason: LeaveReason,
+    ) -> Result<(), Violation> {
+        use LeaveReason::{ClientInitiated, DuplicateIdentity, ParticipantRemoved, RoomDeleted};
+        if matches!(
+            reason,
+            ClientInitiated | DuplicateIdentity | ParticipantRemoved | RoomDeleted
+        ) {
+            self.watch.buried.insert((at, left.sid.clone()));
+            return Ok(());
+        }
+        let mut sessions = self
+            .clients
+            .iter()
+            .filter_map(|client| client.session.as_ref());
+        let is_served = sessions.any(|session| {
+            let is_in_time = self.now > session.since + STEADY
+                || session
+                    .came_from
+                    .is_some_and(|from| self.is_steady(from, at));
+            session.sid == left.sid
+                && session.is_connected
+                && !session.is_outdated
+                && is_in_time
+                && self.is_steady(session.region, at)
+        });
+        self.hold("presence", !is_served, || {
+            format!("r{at} saw {} leave: {reason:?}", left.sid)
+        })
+    }
+
+    /// A session that has ended does not appear again.
+    fn check_arrival(&self, at: usize, sid: &ParticipantSid) -> Result<(), Violation> {
+        let is_forgotten = self
+            .watch
+            .ended
+            .get(sid)
+            .is_some_and(|ended| self.now > ended + FORGOTTEN);
+        let is_ghost = is_forgotten || self.watch.buried.contains(&(at, sid.clone()));
+        self.hold("ghosts", !is_ghost, || {
+            format!("r{at} saw {sid} join after its end")
+        })
+    }
+
+    /// A verdict needs a majority that has missed the region, and an eviction a minute of silence.
+    pub(super) fn check_decision(
+        &mut self,
+        at: usize,
+        command: &RegionCommand,
+    ) -> Result<(), Violation> {
+        match command {
+            RegionCommand::SetStatus {
+                region,
+                status: RegionStatus::Lost,
+                ..
+            } => {
+                self.met("verdict");
+                let of = self.index_of(region);
+                // A report counts until its region is silent itself.
+                let missed =
+                    |to: &usize| *to != of && self.now < self.feeds[of][*to].broken_at + 7_000;
+                let count = (0..self.regions.len()).filter(missed).count();
+                self.hold("verdict", count * 2 > self.regions.len(), || {
+                    format!("r{at} declared {region} lost, which {count} missed")
+                })
+            }
+            RegionCommand::Evict(region) => {
+                self.met("eviction");
+                let silence = self.now - self.feeds[self.index_of(region)][at].heard_at;
+                self.hold("grace", silence >= GRACE, || {
+                    format!("r{at} evicted {region} after {silence} ms")
+                })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The loss of a region costs only its last changes, because the others have the rest.
+    pub(super) fn check_lag(&mut self) -> Result<(), Violation> {
+        while let Some((written, index)) = self
+            .watch
+            .writes
+            .pop_front_if(|(at, _)| *at + LAG_MAX <= self.now)
+        {
+            let client = &self.clients[index];
+            let Some(session) = client
+                .session
+                .as_ref()
+                .filter(|session| session.since + STEADY < written && !session.is_outdated)
+            else {
+                continue;
+            };
+            for (to, region) in self
+                .regions
+                .iter()
+                .enumerate()
+                .filter(|(to, _)| self.is_steady(session.region, *to))
+            {
+                let copy = region
+                    .site
+                    .participant(client.room, &client.identity)
+                    .filter(|copy| copy.sid == session.sid);
+                let has_it = copy.is_none_or(|copy| copy.metadata.parse().ok() >= Some(written));
+                self.hold("lag", has_it, || {
+                    format!("r{to} lacks the write of {} at {written} ms", session.sid)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// After the calm all regions serve and agree. Each participant is in one region: where its client is.
+    pub(super) fn check_agreement(&self) -> Result<(), Violation> {
+        let first = self.regions[0].site.shared_view();
+        for (at, region) in self.regions.iter().enumerate() {
+            let (state, view) = (&region.site.state, region.site.shared_view());
+            self.hold("agreement", view == first, || {
+                format!(
+                    "r0 and r{at} differ in {:?}",
+                    view.symmetric_difference(&first).last()
+                )
+            })?;
+            let serving = state.regions.serving().count();
+            self.hold("return", serving == self.regions.len(), || {
+                format!("only {serving} regions serve")
+            })?;
+            let all = state
+                .rooms
+                .values()
+                .flat_map(|room| room.participants.values());
+            let served: BTreeSet<_> = all
+                .filter(|p| p.presence.imported_from.is_none())
+                .map(|p| &p.sid)
+                .collect();
+            let sessions = self
+                .clients
+                .iter()
+                .filter_map(|client| client.session.as_ref());
+            let connected = sessions
+                .filter(|session| session.region == at)
+                .map(|session| &session.sid)
+                .collect();
+            self.hold("homes", served == connected, || {
+                format!("r{at} serves {served:?}, but has the clients {connected:?}")
+            })?;
+        }
+        Ok(())
+    }
+}

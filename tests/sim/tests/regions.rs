@@ -1,0 +1,28 @@
+//! Some seeds with regions, and their planted bugs. `make sim-regions` runs a thousand.
+
+use sim::regions::{RegionBug, run, run_seeds};
+
+#[test]
+fn regions_keep_their_invariants() {
+    let (coverage, failed) = run_seeds(0..30, 2);
+    assert_eq!(failed, []);
+    for what in [
+        "verdict",
+        "eviction",
+        "rejoin",
+        "resume",
+        "gap refused",
+        "island",
+        "wrong clock",
+    ] {
+        assert!(coverage.contains_key(what), "no run had: {what}");
+    }
+    assert_eq!(run(7, None), run(7, None), "a seed gives the same run");
+}
+
+#[test]
+fn each_planted_bug_of_regions_is_caught() {
+    for bug in RegionBug::ALL {
+        assert!(bug.catch(60).is_some(), "{bug:?} was not caught");
+    }
+}
