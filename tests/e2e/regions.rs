@@ -194,9 +194,23 @@ async fn a_room_works_across_regions_as_within_one() -> Result<()> {
     )?;
     dismissed(&mut to_anna, proto::DisconnectReason::ParticipantRemoved).await?;
     refused(
-        Client::connect(Options::new(&cluster.nodes[nyc - 1].url, token)).await,
+        Client::connect(Options::new(&cluster.nodes[nyc - 1].url, token.clone())).await,
         "401",
     )?;
+    // A newer token lets her in again. The revoked one cannot resume that session at any node.
+    let back = async {
+        loop {
+            match join(&cluster, 1, "anna").await {
+                Ok(anna) => break anna,
+                Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,
+            }
+        }
+    };
+    let _anna = timeout(PATIENCE, back).await?;
+    for node in [1, nyc] {
+        let resume = Options::new(&cluster.nodes[node - 1].url, format!("{token}&reconnect=1"));
+        refused(Client::connect(resume).await, "Some(Leave(")?;
+    }
 
     let mut to_first = listeners[2].1.responses();
     let second = join(&cluster, 1, "at-5").await?;

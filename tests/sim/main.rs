@@ -218,7 +218,7 @@ fn run_regions(options: &Options) -> anyhow::Result<()> {
     println!("\n| planted bug | first seed | invariant |\n|---|---|---|");
     for bug in RegionBug::ALL {
         let (seed, violation) = bug
-            .catch(200)
+            .catch(0..200)
             .ok_or_else(|| anyhow::anyhow!("{bug:?} was not caught"))?;
         println!("| {bug:?} | {seed} | {} |", violation.invariant);
     }

@@ -82,8 +82,8 @@ impl RegionBug {
 
     /// The first seed that has a violation with this bug and none without it.
     #[must_use]
-    pub fn catch(self, seeds: u64) -> Option<(u64, Violation)> {
-        let mut found = (0..seeds).filter_map(|seed| Some((seed, run(seed, Some(self)).err()?)));
+    pub fn catch(self, seeds: impl Iterator<Item = u64>) -> Option<(u64, Violation)> {
+        let mut found = seeds.filter_map(|seed| Some((seed, run(seed, Some(self)).err()?)));
         found.find(|(seed, _)| run(*seed, None).is_ok())
     }
 }

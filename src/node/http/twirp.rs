@@ -128,7 +128,8 @@ async fn answer(
                 return Err(ApiError::new(Code::ResourceExhausted, text));
             }
             let needs_copy = needs_copy(shared, headers)?;
-            let mut result = propose(shared, id, command, needs_copy).await;
+            // A copy of the second change includes the first. A missing copy must not stop a revocation.
+            let mut result = propose(shared, id, command, needs_copy && after.is_none()).await;
             if let Some(after) = after.filter(|_| !is_unavailable(&result)) {
                 #[cfg(feature = "planted-bugs")]
                 let after = without_revocation(after);

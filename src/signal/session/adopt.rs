@@ -348,8 +348,11 @@ impl Live {
         // What was on its way to the client may have been lost with the former home: only the client
         // can say what it has, and does in `sync_state`.
         let own = |number: u32| number.saturating_sub(rejoin::sequence_offset(&self.me));
+        let acknowledged = own(claimed.acknowledged);
+        // The JavaScript SDK takes 0 for no answer, and sends nothing again.
+        let first = acknowledged.min(claimed.last_sequence).min(1);
         self.channels
-            .go_on(own(claimed.last_sequence), own(claimed.acknowledged));
+            .go_on(own(claimed.last_sequence).max(first), acknowledged);
         (self.held, self.held_bytes) = (data, bytes);
     }
 

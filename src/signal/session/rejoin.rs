@@ -19,6 +19,8 @@ pub(super) const REPUBLISH_WITHIN: Duration = Duration::from_secs(10);
 #[must_use]
 pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
     participant.presence.rejoins < REJOINS_MAX
+        // A new client does not know of the former one's restriction, and would never lift it.
+        && participant.subscription_permission.all_participants
         && claims.kind_number() == participant.kind
         && claims.permission().hidden == participant.permission.hidden
 }

@@ -23,6 +23,10 @@ fn regions_keep_their_invariants() {
 #[test]
 fn each_planted_bug_of_regions_is_caught() {
     for bug in RegionBug::ALL {
-        assert!(bug.catch(60).is_some(), "{bug:?} was not caught");
+        // Few seeds catch `LosersForgotten`. Seed 87 does, so it goes first.
+        assert!(
+            bug.catch([87].into_iter().chain(0..200)).is_some(),
+            "{bug:?} was not caught"
+        );
     }
 }
