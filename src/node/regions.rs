@@ -34,6 +34,16 @@ pub mod service;
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Longest wait for a region to commit a command.
 const PROPOSE_MAX: Duration = Duration::from_secs(6);
+/// Longest wait for links after a cut. SDKs on the Rust core give a resume 5 s.
+const CONTACT_MAX: Duration = Duration::from_millis(2500);
+
+/// Polls a condition until it holds or the time is over.
+pub(crate) async fn wait_until(limit: Duration, holds: impl Fn() -> bool) {
+    let begun = tokio::time::Instant::now();
+    while !holds() && begun.elapsed() < limit {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
 
 /// The way to the other regions. Cheap to clone.
 #[derive(Clone)]
@@ -84,6 +94,27 @@ impl Remote {
             timeout(PATIENCE, caught_up).await
         });
         join_all(regions).await;
+    }
+
+    /// Whether there are other regions, and this node hears none of them.
+    #[must_use]
+    pub fn is_alone(&self, state: &State) -> bool {
+        let mut others = state.regions.others().peekable();
+        others.peek().is_some() && others.all(|(region, _)| self.clients(state, region).is_empty())
+    }
+
+    /// Gives the links and feeds of the other regions 2.5 s to come back, then does [`Self::catch_up`].
+    pub async fn regain_contact(&self) {
+        let is_in_contact = || {
+            let (state, links) = (self.group.state(), self.mesh.health());
+            state.regions.others().all(|(region, _)| {
+                let mut nodes = state.nodes_in(region).filter(|node| !node.state.is_lost());
+                !self.clients(&state, region).is_empty()
+                    && nodes.all(|node| links.get(&node.id).is_some_and(|link| link.connected))
+            })
+        };
+        wait_until(CONTACT_MAX, is_in_contact).await;
+        self.catch_up().await;
     }
 
     /// Waits until the other regions have the changes that this node has applied. Returns whether any

@@ -262,6 +262,7 @@ async fn admit(
     };
     let (room, sid) = (room_of(&connect), reconnect.sid.clone());
     let identity = Identity(connect.claims.identity().to_owned());
+    shared.sessions.await_other_regions(&connect).await;
     // The identity may be in the room again with a newer token. That session is not this client's.
     let issued_at = connect.claims.issued_at();
     if shared.group.state().is_revoked(&room, &identity, issued_at) {

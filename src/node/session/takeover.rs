@@ -9,6 +9,7 @@ use flotilla_model::State;
 use flotilla_model::encoding::REGIONS_SINCE;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
+use flotilla_model::region::RegionStatus;
 use flotilla_raft::FeedError;
 use flotilla_signal::connect::Connect;
 use flotilla_signal::media::{self, Target};
@@ -26,6 +27,7 @@ use crate::clock::wall_clock_ms;
 use crate::control::takeovers::Adoption;
 use crate::mesh::proto;
 use crate::peers::{SessionKey, Transports};
+use crate::regions::wait_until;
 use crate::shard::ShardHandle;
 
 /// How long other nodes are waited for: longer than a former home that does not answer holds its lease.
@@ -54,6 +56,35 @@ impl Sessions {
         self.find_in(&self.group.state(), connect)
     }
 
+    /// Holds a resume while this region may have missed that the client was in another one. After a cut,
+    /// clients can be back before the feeds are. They must not get the session that they left behind.
+    pub async fn await_other_regions(&self, connect: &Connect) {
+        let state = self.group.state();
+        let own = state
+            .regions
+            .own_name()
+            .and_then(|own| state.region(own).ok());
+        let was_lost = own.is_some_and(|own| own.status == RegionStatus::Lost);
+        // A client whose node is gone has no media, so its takeover does not wait on an island.
+        let has_no_node = participant_of(&state, connect).is_some_and(|(_, me)| self.is_gone(me));
+        let may_be_behind = was_lost || self.remote.is_alone(&state) && !has_no_node;
+        if !may_be_behind {
+            return;
+        }
+        self.remote.regain_contact().await;
+        let state = self.group.state();
+        if let Some((room, me)) = participant_of(&state, connect)
+            && !state.nodes.contains_key(&me.home)
+        {
+            let has_ended = || self.hub.find(room, &me.identity, Some(&me.sid)).is_none();
+            wait_until(Duration::from_millis(500), has_ended).await;
+        }
+    }
+
+    fn is_gone(&self, participant: &Participant) -> bool {
+        participant.presence.awaits_client || self.hub.mesh().is_unreachable(participant.home)
+    }
+
     /// The sid that a join takes over, because the node of the identity's session is gone. The hub then
     /// has the new session under that sid.
     pub(super) fn register_rejoin(
@@ -63,8 +94,7 @@ impl Sessions {
     ) -> Option<ParticipantSid> {
         let state = self.group.state();
         let (room, former) = participant_of(&state, connect)?;
-        let is_gone = former.presence.awaits_client || self.hub.mesh().is_unreachable(former.home);
-        let is_taken = is_gone
+        let is_taken = self.is_gone(former)
             && state.all_read(REGIONS_SINCE)
             && may_rejoin(&connect.claims, former)
             && self
