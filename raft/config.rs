@@ -18,8 +18,6 @@ const NAME_MAX: usize = 64;
 pub enum GroupId {
     /// A region's rooms, participants, tracks and nodes.
     Region(Region),
-    /// What regions have in common.
-    Cluster,
 }
 
 impl GroupId {
@@ -28,7 +26,6 @@ impl GroupId {
     pub fn name(&self) -> String {
         match self {
             Self::Region(region) => format!("region-{region}"),
-            Self::Cluster => "cluster".to_owned(),
         }
     }
 }

@@ -305,10 +305,13 @@ impl Group {
         match timeout(deadline, &mut ticket.answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(ProposeError::Stopped),
-            Err(_) if ticket.is_uncertain() => Err(core.unconfirmed(deadline)),
-            Err(_) => Err(ProposeError::NoLeader {
-                waited: deadline,
-                reason: core.situation(),
+            Err(_) => Err(if ticket.withdraw().await {
+                ProposeError::NoLeader {
+                    waited: deadline,
+                    reason: core.situation(),
+                }
+            } else {
+                core.unconfirmed(deadline)
             }),
         }
     }

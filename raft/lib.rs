@@ -6,8 +6,8 @@
 //!      │          ▼                                           ▼
 //!   pending ◄── machine (applies, in log order) ─► feed ─► sessions, reconciler, watch streams
 //! ```
-//! A node has one [`Group`] per region it belongs to, and one for the cluster as a whole; all share
-//! the connections in [`Channels`] and are reached through the services in [`Groups::routes`].
+//! A node runs the [`Group`] of its region. The group uses
+//! the connections in [`Channels`] and is reached through the services in [`Groups::routes`].
 //! openraft is named nowhere above this crate.
 
 mod auth;

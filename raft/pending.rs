@@ -22,6 +22,8 @@ use crate::error::ProposeError;
 pub(crate) const PENDING_MAX: usize = 16_384;
 /// Bytes of commands of this node that may wait at once. The largest command fits several times.
 const PENDING_BYTES_MAX: usize = 32 << 20;
+/// How long a caller waits beyond its deadline for the answer to a retry.
+const RETRY_ANSWER_MAX: Duration = Duration::from_millis(500);
 
 pub(crate) type CommandResult = Result<Reply, Rejection>;
 type Answer = Result<Reply, ProposeError>;
@@ -58,6 +60,8 @@ struct Waiting {
     command: Bytes,
     /// Sends whose entry may be in the log.
     uncertain: u32,
+    /// All sends before the last one were refused, and there was at least one.
+    was_refused: bool,
     /// When the leader last said that the entry is applied there, and nobody sends it now.
     acknowledged: Option<Instant>,
 }
@@ -105,6 +109,7 @@ impl Pending {
                 callers: Vec::with_capacity(1),
                 command: item.command.clone(),
                 uncertain: 0,
+                was_refused: false,
                 acknowledged: None,
             }
         });
@@ -154,6 +159,7 @@ impl Pending {
         items.retain(|item| match waiting.by_request.get_mut(&item.request) {
             None => false,
             Some(entry) => {
+                entry.was_refused &= entry.uncertain == 0;
                 entry.uncertain += 1;
                 entry.acknowledged = None;
                 true
@@ -167,6 +173,7 @@ impl Pending {
         for item in items {
             if let Some(entry) = waiting.by_request.get_mut(&item.request) {
                 entry.uncertain = entry.uncertain.saturating_sub(1);
+                entry.was_refused = entry.uncertain == 0;
             }
         }
     }
@@ -214,13 +221,29 @@ impl Pending {
 }
 
 impl Ticket {
-    /// Whether the command may be in the log.
-    pub(crate) fn is_uncertain(&self) -> bool {
-        self.pending
-            .lock()
-            .by_request
-            .get(&self.request)
-            .is_some_and(|entry| entry.uncertain > 0)
+    /// Gives the command up. Returns whether it is certainly not in the log, and is never sent again.
+    ///
+    /// A refused command is retried every few milliseconds, so a deadline often falls into a retry.
+    /// That retry's answer is waited for.
+    pub(crate) async fn withdraw(self) -> bool {
+        let until = Instant::now() + RETRY_ANSWER_MAX;
+        loop {
+            {
+                let mut table = self.pending.lock();
+                let entry = table.by_request.get(&self.request);
+                let is_only_caller =
+                    |entry: &&Waiting| entry.callers.len() == 1 && self.answer.is_empty();
+                match entry.filter(is_only_caller) {
+                    Some(entry) if entry.uncertain == 0 => {
+                        table.remove(&self.request);
+                        return true;
+                    }
+                    Some(entry) if entry.was_refused && Instant::now() < until => {}
+                    _ => return false,
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
     }
 }
 
@@ -284,20 +307,38 @@ mod tests {
         assert!(items.is_empty(), "nobody waits for it");
     }
 
-    #[test]
-    fn certainty_follows_sends_and_refusals() {
-        let pending = Arc::new(Pending::default());
-        let ticket = pending.register(&item(1)).expect("room");
-        assert!(!ticket.is_uncertain());
-        let mut items = vec![item(1)];
-        pending.sending(&mut items);
-        assert!(ticket.is_uncertain());
-        pending.refused(&items);
-        assert!(!ticket.is_uncertain());
-        pending.sending(&mut items);
-        pending.sending(&mut items);
-        pending.refused(&items);
-        assert!(ticket.is_uncertain(), "the other send may have got through");
+    #[tokio::test(start_paused = true)]
+    async fn a_command_is_withdrawn_only_if_every_send_was_refused() {
+        // Before and after the deadline: s is a send, r a refusal, a the command's application.
+        for (before, after, is_withdrawn) in [
+            ("", "", true),
+            ("s", "", false),
+            ("sr", "", true),
+            ("ssr", "", false),
+            ("sa", "", false),
+            ("srs", "r", true),
+            ("srs", "a", false),
+            ("srs", "", false),
+        ] {
+            let pending = Arc::new(Pending::default());
+            let ticket = pending.register(&item(1)).expect("room");
+            let play = async |steps: &str| {
+                for step in steps.chars() {
+                    match step {
+                        's' => pending.sending(&mut vec![item(1)]),
+                        'r' => pending.refused(&[item(1)]),
+                        _ => pending.complete([(RequestId(1), done())].into_iter()),
+                    }
+                }
+            };
+            play(before).await;
+            let (withdrawn, ()) = tokio::join!(biased; ticket.withdraw(), play(after));
+            assert_eq!(
+                (withdrawn, pending.len()),
+                (is_withdrawn, 0),
+                "{before} {after}"
+            );
+        }
     }
 
     #[test]
