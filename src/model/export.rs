@@ -90,7 +90,7 @@ pub struct RoomHeader {
     pub stamps: Stamps,
     /// When it closes, if it is empty.
     pub close_at: Option<UnixMillis>,
-    /// The exporting region serves participants in it.
+    /// The exporting region serves a client in it.
     pub is_occupied: bool,
 }
 
@@ -178,6 +178,13 @@ impl State {
         Some(batch)
     }
 
+    /// Whether this region serves a client in a room.
+    pub(crate) fn is_occupied(&self, room: &Room) -> bool {
+        let mut presences = room.participants.values().map(|one| &one.presence);
+        room.homes.keys().any(|home| self.nodes.contains_key(home))
+            && presences.any(|one| one.imported_from.is_none() && !one.awaits_client)
+    }
+
     fn header(&self, room: &Room) -> Record {
         Record::Room(Box::new(RoomHeader {
             name: room.name.clone(),
@@ -187,7 +194,7 @@ impl State {
             metadata: room.metadata.clone(),
             stamps: room.stamps(),
             close_at: room.close_at,
-            is_occupied: room.homes.keys().any(|home| self.nodes.contains_key(home)),
+            is_occupied: self.is_occupied(room),
         }))
     }
 }

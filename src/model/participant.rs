@@ -132,6 +132,14 @@ const KIND_EGRESS: i32 = 2;
 const KIND_AGENT: i32 = 4;
 
 impl Participant {
+    /// Whether the log still waits to hear that its present client is connected.
+    #[must_use]
+    pub fn needs_activation(&self) -> bool {
+        self.state != ParticipantState::Active
+            || self.activate_by.is_some()
+            || self.presence.awaits_client
+    }
+
     /// Whether it counts toward the room's `max_participants`.
     #[must_use]
     pub fn takes_place(&self) -> bool {

@@ -112,6 +112,9 @@ pub enum Subject {
         /// that gives up waiting does not know whether the client has reached another one.
         term: Option<u64>,
     },
+    /// As [`Self::Room`], for a room that ran empty while a region was silent. It ends there too, unless
+    /// that region still uses it.
+    EmptyRoom(RoomName),
 }
 
 /// Says that a room or session has ended, so that an older export does not bring it back.
@@ -119,6 +122,9 @@ pub enum Subject {
 pub struct Tombstone {
     /// When the subject was created.
     pub created_at: UnixMillis,
+    /// A session ends up to this [`crate::participant::Presence::rejoins`]. A client that hangs up
+    /// does not end the client that has replaced it.
+    pub rejoins: u8,
     /// Why it ended.
     pub reason: LeaveReason,
     /// When the tombstone is dropped.

@@ -1,6 +1,6 @@
 //! The wall clock, for whatever is compared between nodes or shown to people. Waits use `Instant`.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Milliseconds since the Unix epoch.
 #[must_use]
@@ -10,4 +10,14 @@ pub fn wall_clock_ms() -> u64 {
         .map_or(0, |since| {
             u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
         })
+}
+
+/// Polls a condition until it holds or the time is over. Returns whether it holds.
+pub async fn wait_until(limit: Duration, holds: impl Fn() -> bool) -> bool {
+    let polled = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(limit, polled).await.is_ok()
 }

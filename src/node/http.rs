@@ -22,6 +22,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
+use crate::clock::wait_until;
 use crate::config::Config;
 use crate::control::takeovers::Takeovers;
 use crate::memory::Budget;
@@ -53,7 +54,6 @@ const QUORUM_SILENT_MAX: Duration = Duration::from_secs(2);
 /// How long the answer about this node's health waits for a new leader. Elections after a leader's death take less, and
 /// load balancers wait longer.
 const ELECTION_MAX: Duration = Duration::from_millis(500);
-const ELECTION_LOOK: Duration = Duration::from_millis(10);
 /// Connections the kernel holds before they are accepted.
 const BACKLOG: i32 = 1024;
 
@@ -137,12 +137,7 @@ async fn health(State(shared): State<Arc<Shared>>) -> Response {
 /// As [`can_change`], once an election that is under way is over. A load balancer that asks in that moment would
 /// otherwise find no node ready, and turn away clients whose node has just died.
 async fn is_led(group: &Group) -> bool {
-    let led = async {
-        while !can_change(&group.status()) {
-            tokio::time::sleep(ELECTION_LOOK).await;
-        }
-    };
-    tokio::time::timeout(ELECTION_MAX, led).await.is_ok()
+    wait_until(ELECTION_MAX, || can_change(&group.status())).await
 }
 
 /// Whether changes can be expected to go through.

@@ -19,10 +19,11 @@ use flotilla_model::region::RegionCommand;
 use flotilla_raft::{Channels, Group, Lane, PeerChannel, ProposeError};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 use tracing::warn;
 
+use crate::clock::wait_until;
 use crate::mesh::proto::regions_client::RegionsClient;
 use crate::mesh::{Mesh, proto};
 use crate::session::new_request;
@@ -36,14 +37,8 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const PROPOSE_MAX: Duration = Duration::from_secs(6);
 /// Longest wait for links after a cut. SDKs on the Rust core give a resume 5 s.
 const CONTACT_MAX: Duration = Duration::from_millis(2500);
-
-/// Polls a condition until it holds or the time is over.
-pub(crate) async fn wait_until(limit: Duration, holds: impl Fn() -> bool) {
-    let begun = tokio::time::Instant::now();
-    while !holds() && begun.elapsed() < limit {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
+/// Regions in which one change is tried while its participant moves on.
+const ATTEMPTS_MAX: u128 = 4;
 
 /// The way to the other regions. Cheap to clone.
 #[derive(Clone)]
@@ -82,25 +77,35 @@ impl Remote {
     /// Waits until this node has the changes that the other regions made before the call. A region that
     /// does not answer within a second is left out.
     pub async fn catch_up(&self) {
+        self.exchange(Revision(0)).await;
+    }
+
+    /// As [`Self::catch_up`], from the moment at which each region has imported `revision`. Returns
+    /// whether any region has confirmed that import.
+    async fn exchange(&self, revision: Revision) -> bool {
         let state = self.group.state();
+        let deadline = Instant::now() + PATIENCE;
         let regions = state.regions.others().map(async |(region, _)| {
-            let caught_up = async {
-                let changed = self.synchronize(&state, region, Revision(0)).await?.changed;
-                self.group
-                    .wait_for(|state| state.regions.imported(region).0 >= changed)
-                    .await;
-                Some(())
-            };
-            timeout(PATIENCE, caught_up).await
+            let reply = timeout_at(deadline, self.synchronize(&state, region, revision));
+            let changed = reply.await.ok()??.changed;
+            self.has_imported(region, Revision(changed), deadline).await;
+            Some(())
         });
-        join_all(regions).await;
+        join_all(regions).await.contains(&Some(()))
+    }
+
+    async fn has_imported(&self, region: &Region, revision: Revision, by: Instant) -> bool {
+        let imported = self
+            .group
+            .wait_for(|state| state.regions.imported(region) >= revision);
+        timeout_at(by, imported).await.is_ok()
     }
 
     /// Whether there are other regions, and this node hears none of them.
     #[must_use]
     pub fn is_alone(&self, state: &State) -> bool {
         let mut others = state.regions.others().peekable();
-        others.peek().is_some() && others.all(|(region, _)| self.clients(state, region).is_empty())
+        others.peek().is_some() && others.all(|(region, _)| !self.hears(state, region))
     }
 
     /// Gives the links and feeds of the other regions 2.5 s to come back, then does [`Self::catch_up`].
@@ -109,7 +114,7 @@ impl Remote {
             let (state, links) = (self.group.state(), self.mesh.health());
             state.regions.others().all(|(region, _)| {
                 let mut nodes = state.nodes_in(region).filter(|node| !node.state.is_lost());
-                !self.clients(&state, region).is_empty()
+                self.hears(&state, region)
                     && nodes.all(|node| links.get(&node.id).is_some_and(|link| link.connected))
             })
         };
@@ -120,8 +125,7 @@ impl Remote {
     /// Waits until the other regions have the changes that this node has applied. Returns whether any
     /// has confirmed that within a second.
     pub async fn spread(&self) -> bool {
-        let changed = self.group.state().regions.changed;
-        !self.synchronize_all(changed).await.is_empty()
+        self.exchange(self.group.state().regions.changed).await
     }
 
     /// The answers of the regions that have imported `revision` within a second.
@@ -166,17 +170,63 @@ impl Remote {
         request: RequestId,
         command: Command,
     ) -> Result<(Reply, bool), ProposeError> {
-        self.catch_up().await;
+        if self.group.state().regions.own.is_none() {
+            return self.propose_here(request, command).await;
+        }
+        let begun = Instant::now();
+        for attempt in 0..ATTEMPTS_MAX {
+            self.catch_up().await;
+            // A log repeats its answer to a known id. The lowest bit tells the commands of one call apart.
+            let request = RequestId(request.0 ^ (attempt << 1));
+            match self.propose_once(request, command.clone()).await {
+                Err(ProposeError::Rejected(Rejection::StaleEpoch)) => {}
+                result => return result,
+            }
+        }
+        Err(ProposeError::Timeout {
+            waited: begun.elapsed(),
+            reason: "the participant keeps moving between regions".to_owned(),
+        })
+    }
+
+    async fn propose_once(
+        &self,
+        request: RequestId,
+        command: Command,
+    ) -> Result<(Reply, bool), ProposeError> {
         let state = self.group.state();
         let Some(region) = state.serving_region(&command) else {
-            let reply = self.group.propose(request, command).await?;
-            return Ok((reply, self.spread().await));
+            return self.propose_here(request, command).await;
         };
         let (reply, changed) = self.propose_in(&state, region, request, command).await?;
-        let imported = self
-            .group
-            .wait_for(|state| state.regions.imported(region) >= changed);
-        Ok((reply, timeout(PATIENCE, imported).await.is_ok()))
+        let deadline = Instant::now() + PATIENCE;
+        Ok((reply, self.has_imported(region, changed, deadline).await))
+    }
+
+    /// Commits a command in this region and does [`Self::spread`].
+    ///
+    /// Another region may have taken the participant over before it imported the change. Its record
+    /// wins, so the change is refused with [`Rejection::StaleEpoch`] and has to be made there.
+    async fn propose_here(
+        &self,
+        request: RequestId,
+        command: Command,
+    ) -> Result<(Reply, bool), ProposeError> {
+        let session = || {
+            let state = self.group.state();
+            state
+                .changed_by(&command)
+                .map(|one| (one.sid.clone(), one.epoch.term()))
+        };
+        let before = session();
+        let reply = self.group.propose(request, command.clone()).await?;
+        let is_copied = self.spread().await;
+        match before.zip(session()) {
+            Some(((sid, term), (sid_now, term_now))) if sid == sid_now && term != term_now => {
+                Err(Rejection::StaleEpoch.into())
+            }
+            _ => Ok((reply, is_copied)),
+        }
     }
 
     /// Also returns the region's revision that has the change.
@@ -191,14 +241,13 @@ impl Remote {
             cluster_id: self.mesh.cluster_id().to_owned(),
             entry: encode(request, command).into(),
         };
-        let begun = tokio::time::Instant::now();
+        let begun = Instant::now();
         let mut failure = ProposeError::NoLeader {
             waited: Duration::ZERO,
             reason: format!("region {region} is unreachable"),
         };
         for mut client in self.clients(state, region) {
-            let call =
-                tokio::time::timeout_at(begun + PROPOSE_MAX, client.propose(request.clone()));
+            let call = timeout_at(begun + PROPOSE_MAX, client.propose(request.clone()));
             let reason = match call.await {
                 Ok(Ok(reply)) => {
                     match postcard::from_bytes::<Result<Reply, Rejection>>(&reply.get_ref().result)
@@ -257,6 +306,10 @@ impl Remote {
                 Ok(())
             }
         }
+    }
+
+    fn hears(&self, state: &State, region: &Region) -> bool {
+        !state.regions.is_silent(region) && !self.answering(state, region).is_empty()
     }
 
     /// Clients for the nodes of a region that answer. None for a silent region.

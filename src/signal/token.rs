@@ -185,6 +185,9 @@ pub struct Claims {
     /// Participant's attributes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub attributes: BTreeMap<String, String>,
+    /// Only in tokens that a node has refreshed: the number of clients that had the holder's sid before.
+    #[serde(rename = "flotillaRejoins", skip_serializing_if = "Option::is_none")]
+    pub rejoins: Option<u8>,
 }
 
 impl Claims {

@@ -308,6 +308,45 @@ async fn a_new_join_after_a_restart_of_the_only_region_gets_the_old_sid() -> Res
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_by_the_api_survives_a_resume_in_another_region_at_that_moment() -> Result<()> {
+    let cluster = start(&["fra", "nyc", "sin"])?;
+    let _anna = join(&cluster, 1, "anna").await?;
+    let token = token::join(ROOM, "anna", &json!({}));
+    for round in 1..=36 {
+        let resume = Options::new(
+            &cluster.nodes[round % 3].url,
+            format!("{token}&reconnect=1"),
+        );
+        let resume = tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_millis(round as u64 / 3)).await;
+            // This client expects a join's answer.
+            refused(Client::connect(resume).await, "Some(Reconnect(")
+        });
+        let change = json!({ "identity": "anna", "metadata": round.to_string() });
+        api(
+            &cluster,
+            round / 3 % 3 + 1,
+            "UpdateParticipant",
+            change.clone(),
+        )?;
+        resume.await??;
+        for node in 1..=3 {
+            let read = api(
+                &cluster,
+                node,
+                "GetParticipant",
+                json!({ "identity": "anna" }),
+            )?;
+            ensure!(
+                read["metadata"] == change["metadata"],
+                "round {round}: {read}"
+            );
+        }
+    }
+    Ok(())
+}
+
 /// The regions that a node names for a client, nearest first.
 fn named(cluster: &Cluster, node: usize, path: &str) -> Result<Vec<Value>> {
     let request = agent().get(format!("{}{path}", cluster.nodes[node - 1].url));

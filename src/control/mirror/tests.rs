@@ -198,6 +198,66 @@ fn a_deleted_room_stays_deleted_and_its_name_is_free() {
 }
 
 #[test]
+fn a_client_that_hangs_up_on_an_island_does_not_end_its_successor() {
+    for (reason, stays) in [
+        (LeaveReason::ClientInitiated, true),
+        (LeaveReason::ParticipantRemoved, false),
+    ] {
+        let mut sites = call();
+        sites[1].done(Command::Rejoin(Box::new(join_of("r", "a", 11))));
+        sites[0].done(Command::Leave {
+            room: "r".into(),
+            identity: "a".into(),
+            sid: None,
+            reason,
+            revoke_before: None,
+        });
+        settle(&mut sites);
+        assert!(
+            sites
+                .iter()
+                .all(|site| site.participant("r", "a").is_some() == stays)
+        );
+    }
+}
+
+#[test]
+fn a_region_that_returns_brings_back_an_ended_room_only_if_it_has_clients_in_it() {
+    for was_down in [true, false] {
+        let mut sites = call();
+        sites[0].done(metadata("old"));
+        settle(&mut sites);
+        let old = sites[0].state.rooms[&"r".into()].sid.clone();
+        for site in &mut sites[1..] {
+            site.done(RegionCommand::Report(Report {
+                silent: ["r0".into()].into(),
+                ..Report::default()
+            }));
+            site.done(RegionCommand::Evict("r0".into()));
+            site.clock.0 += 3_600_000;
+            site.done(Command::Expire);
+        }
+        sites[1].done(Command::CreateRoom(CreateRoom {
+            sid: "RM_new".into(),
+            ..create("r")
+        }));
+        sites[0].clock = sites[1].clock;
+        if was_down {
+            sites[0].restart();
+        }
+        settle(&mut sites);
+        let expected = if was_down {
+            ("RM_new", "")
+        } else {
+            (old.as_str(), "old")
+        };
+        for room in sites.iter().map(|site| &site.state.rooms[&"r".into()]) {
+            assert_eq!((room.sid.as_str(), room.metadata.as_str()), expected);
+        }
+    }
+}
+
+#[test]
 fn a_feed_with_a_gap_an_old_revision_or_another_group_is_refused() {
     let mut sites = call();
     let (now, name, old) = (Instant::now(), sites[0].name.clone(), export(&sites[0]));

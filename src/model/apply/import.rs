@@ -182,25 +182,27 @@ impl State {
         if tombstone.until <= context.at || !self.put_tombstone(subject, tombstone) {
             return false;
         }
-        let (Subject::Room(name) | Subject::Session { room: name, .. }) = subject;
-        let Subject::Session {
-            identity,
-            sid,
-            term,
-            ..
-        } = subject
-        else {
-            if self
-                .rooms
-                .get(name)
-                .is_some_and(|room| room.created_at <= tombstone.created_at)
-            {
-                self.close_room(context, name, tombstone.reason);
+        let (name, identity, sid) = match subject {
+            Subject::Session {
+                room,
+                identity,
+                sid,
+                ..
+            } => (room, identity, sid),
+            Subject::Room(name) | Subject::EmptyRoom(name) => {
+                let has_ended = self.rooms.get(name).is_some_and(|room| {
+                    let is_used = self.is_occupied(room) || room.close_at > Some(context.at);
+                    room.created_at <= tombstone.created_at
+                        && (matches!(subject, Subject::Room(_)) || !is_used)
+                });
+                if has_ended {
+                    self.close_room(context, name, tombstone.reason);
+                }
+                return true;
             }
-            return true;
         };
         if let Ok((_, present)) = self.session(name, identity, sid) {
-            if term.is_none_or(|term| term == present.epoch.term()) {
+            if self.is_buried(name, present, present.epoch.term()) {
                 self.remove_participant(context, name, identity, tombstone.reason);
             }
             return true;
@@ -264,7 +266,14 @@ impl State {
         let is_alive = header.is_occupied || header.close_at > Some(context.at);
         match self.rooms.get(name).cloned() {
             Some(room) => {
-                (is_alive || header.close_at.is_none()) && self.merge_room(context, &room, header)
+                // A region that returns may list a room that has ended, and whose name is in use again.
+                let ended = self
+                    .regions
+                    .tombstones
+                    .get(&Subject::EmptyRoom(name.clone()));
+                let has_ended = ended.is_some_and(|ended| header.created_at <= ended.created_at);
+                (is_alive || header.close_at.is_none() && !has_ended)
+                    && self.merge_room(context, &room, header)
             }
             None if !is_alive || self.rooms.len() >= limit::ROOMS_MAX => false,
             None => {

@@ -72,6 +72,7 @@ impl State {
             .retain(|_, track| may_publish(&join.permission, track.source));
         after.presence.rejoins = rejoins;
         self.begin_term(context.at, &join.room, &mut after);
+        after.activate_by = Some(context.at.after(limit::ACTIVATION_MS));
         let mut edit = self.edit(&join.room, context.at);
         edit.replace(&before, after);
         edit.finish(context);

@@ -37,7 +37,7 @@ impl State {
         sid: &ParticipantSid,
     ) -> Result<Reply, Rejection> {
         let (present, participant) = self.session(room, identity, sid)?;
-        if participant.state == ParticipantState::Active {
+        if !participant.needs_activation() {
             return Ok(participant_reply(present.version, participant));
         }
         let before = Arc::clone(participant);
@@ -45,6 +45,7 @@ impl State {
         let participant = edit.participant(identity, |participant| {
             participant.state = ParticipantState::Active;
             participant.activate_by = None;
+            participant.presence.awaits_client = false;
         });
         edit.push(RoomEvent::ParticipantUpdated {
             participant: Arc::clone(&participant),

@@ -14,13 +14,19 @@ use crate::participant::{LeaveReason, Participant};
 use crate::region::{
     Founding, RegionCommand, RegionRecord, RegionStatus, Stamp, Stamps, Subject, Tombstone,
 };
-use crate::room::RoomOptions;
+use crate::room::{Room, RoomOptions};
 
 impl State {
     /// The other region that serves the participant which a command changes. Only that region accepts
     /// the command. `None` for commands that this region decides.
     #[must_use]
     pub fn serving_region(&self, command: &Command) -> Option<&Region> {
+        self.changed_by(command)?.presence.imported_from.as_ref()
+    }
+
+    /// The participant whose record a command changes. `None` while this is the only region.
+    #[must_use]
+    pub fn changed_by(&self, command: &Command) -> Option<&Participant> {
         self.regions.own.as_ref()?;
         let (room, identity) = match command {
             Command::Join(_) => return None,
@@ -28,7 +34,7 @@ impl State {
             other => participant_of(other).ok()?,
         };
         let (_, participant) = self.present(room, identity).ok()?;
-        participant.presence.imported_from.as_ref()
+        Some(participant)
     }
 
     pub(super) fn run_region(
@@ -296,14 +302,7 @@ impl State {
                     participant,
                     reason,
                 } => self.bury_session(at, room, participant, *reason),
-                RoomEvent::Closed(closed) if matches!(command, Command::DeleteRoom { .. }) => {
-                    let tombstone = Tombstone {
-                        created_at: closed.created_at,
-                        reason: LeaveReason::RoomDeleted,
-                        until: expiry(at, limit::ROOM_TOMBSTONE_MS),
-                    };
-                    self.put_tombstone(&Subject::Room(room.clone()), tombstone);
-                }
+                RoomEvent::Closed(closed) => self.bury_room(at, closed, command),
                 _ => {}
             }
         }
@@ -328,6 +327,25 @@ impl State {
         }
     }
 
+    fn bury_room(&mut self, at: UnixMillis, room: &Room, command: &Command) {
+        let regions = &self.regions;
+        let name = room.name.clone();
+        let (subject, reason) = match command {
+            Command::DeleteRoom { .. } => (Subject::Room(name), LeaveReason::RoomDeleted),
+            Command::Expire if regions.others().any(|(other, _)| regions.is_silent(other)) => {
+                (Subject::EmptyRoom(name), LeaveReason::RoomClosed)
+            }
+            _ => return,
+        };
+        let tombstone = Tombstone {
+            created_at: room.created_at,
+            rejoins: 0,
+            reason,
+            until: expiry(at, limit::ROOM_TOMBSTONE_MS),
+        };
+        self.put_tombstone(&subject, tombstone);
+    }
+
     fn bury_session(
         &mut self,
         at: UnixMillis,
@@ -346,6 +364,10 @@ impl State {
             let term = (!is_final).then(|| participant.epoch.term());
             let tombstone = Tombstone {
                 created_at: participant.joined_at,
+                rejoins: match reason {
+                    LeaveReason::ClientInitiated => participant.presence.rejoins,
+                    _ => u8::MAX,
+                },
                 reason,
                 until: expiry(at, limit::SESSION_TOMBSTONE_MS),
             };
@@ -355,10 +377,12 @@ impl State {
 
     /// Whether a session has ended, everywhere or in this term.
     pub(super) fn is_buried(&self, room: &RoomName, participant: &Participant, term: u64) -> bool {
-        let mut subjects = [None, Some(term)]
+        let subjects = [None, Some(term)]
             .into_iter()
             .map(|term| session_of(room, participant, term));
-        subjects.any(|subject| self.regions.tombstones.contains_key(&subject))
+        subjects
+            .filter_map(|subject| self.regions.tombstones.get(&subject))
+            .any(|tombstone| participant.presence.rejoins <= tombstone.rejoins)
     }
 
     /// Creation time of the newest deleted room of a name.
@@ -371,7 +395,9 @@ impl State {
     /// Returns whether the tombstone is new.
     pub(super) fn put_tombstone(&mut self, subject: &Subject, tombstone: Tombstone) -> bool {
         let known = self.regions.tombstones.get(subject);
-        if known.is_some_and(|known| known.created_at >= tombstone.created_at) {
+        if known.is_some_and(|known| {
+            (known.created_at, known.rejoins) >= (tombstone.created_at, tombstone.rejoins)
+        }) {
             return false;
         }
         self.end_tombstone(subject);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_model::State;
+use flotilla_model::command::Command;
 use flotilla_model::encoding::{decode_entry, encode_batch};
 use flotilla_model::id::{NodeId, Region, Revision};
 use flotilla_model::region::RegionCommand;
@@ -161,7 +162,14 @@ impl Regions for RegionService {
         let entry = decode_entry(&request.entry);
         let entry = entry.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let group = &self.remote.group;
-        let result = match group.propose(entry.request, entry.command).await {
+        let result = if matches!(entry.command, Command::Region(_)) {
+            // A join waits for its seat, and seats are not exported.
+            group.propose(entry.request, entry.command).await
+        } else {
+            let spread = self.remote.propose_here(entry.request, entry.command);
+            spread.await.map(|(reply, _)| reply)
+        };
+        let result = match result {
             Ok(reply) => Ok(reply),
             Err(ProposeError::Rejected(rejection)) => Err(rejection),
             Err(error) => return Err(unavailable(error)),

@@ -23,11 +23,10 @@ use super::handover;
 use super::inbox::{Inbox, Standing};
 use super::unmissed::go_on_orders;
 use super::{CONNECT_MAX, Claim, Sessions, Task};
-use crate::clock::wall_clock_ms;
+use crate::clock::{wait_until, wall_clock_ms};
 use crate::control::takeovers::Adoption;
 use crate::mesh::proto;
 use crate::peers::{SessionKey, Transports};
-use crate::regions::wait_until;
 use crate::shard::ShardHandle;
 
 /// How long other nodes are waited for: longer than a former home that does not answer holds its lease.
@@ -41,6 +40,8 @@ const CLAIM_LOST_MAX: Duration = Duration::from_millis(20);
 /// How long the log's newest state is waited for when the session is not known here: longer than an election, and not
 /// as long as the 5 s after which SDKs on native code give the answer up. Who has waited in vain joins anew.
 const READ_MAX: Duration = Duration::from_secs(3);
+/// How long a session has to end after the log has moved its participant away.
+const HAND_OVER_MAX: Duration = Duration::from_millis(500);
 
 impl Sessions {
     /// The participant whose session this client wants back, if the log has it and the client may.
@@ -77,7 +78,7 @@ impl Sessions {
             && !state.nodes.contains_key(&me.home)
         {
             let has_ended = || self.hub.find(room, &me.identity, Some(&me.sid)).is_none();
-            wait_until(Duration::from_millis(500), has_ended).await;
+            wait_until(HAND_OVER_MAX, has_ended).await;
         }
     }
 
@@ -199,7 +200,8 @@ impl Sessions {
         replies.push(self.hub.held(room, sid));
         let last_sequence = handover::last_sequence(&replies);
         // Since an earlier term the client may have made new keys.
-        let term = claiming.former.1.term();
+        let (_, former_epoch) = claiming.former;
+        let term = former_epoch.term();
         let newest = handover::newest(&replies, |reply| Epoch(reply.epoch).term() >= term);
         let transports = newest.map_or_else(Transports::default, |newest| Transports {
             publisher: self.vault.open_transport(sid, &newest.publisher),

@@ -336,6 +336,7 @@ impl Adoption {
         live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
         live.early = Some(Early::new(now));
         let flow = live.resume(core, now, self.resuming.clone());
+        live.confirm_presence(core);
         Err((Box::new(live), flow))
     }
 }

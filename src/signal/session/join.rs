@@ -3,7 +3,7 @@
 //! The join goes through the log. While it is on its way the room's events pass by already, so the
 //! newest room seen decides what the response shows, and nothing is missed or told twice.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -149,6 +149,10 @@ impl Pending {
         let parameters = std::mem::take(&mut self.parameters);
         let mut live = Live::new(core, now, room, me);
         live.published.inherit(now, &live.me);
+        if live.me.presence.rejoins > 0 {
+            // Other nodes still keep the former client's wishes under this sid.
+            live.subscribed.set_wishes(BTreeMap::new());
+        }
         core.reply(Message::Join(live.join_response(core)));
         live.refresh_token(core, now);
         live.start_media(core, parameters);

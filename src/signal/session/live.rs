@@ -331,6 +331,7 @@ impl Live {
                     }
                     // The same home under a new epoch: other nodes refuse relays of the old one.
                     self.publish_again(core);
+                    self.confirm_presence(core);
                 }
             }
             RoomEvent::TrackPublished { publisher, track } => {

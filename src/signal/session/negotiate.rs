@@ -103,10 +103,20 @@ impl Live {
 
     pub(super) fn handle_connected(&mut self, core: &mut Core, target: Target) {
         self.media_closed &= target != Self::primary(core);
-        if target != Self::primary(core)
-            || self.me.state == ParticipantState::Active
-            || self.activating
-        {
+        if target == Self::primary(core) {
+            self.activate(core);
+        }
+    }
+
+    /// The client of an active participant is here, although a verdict on a node has marked it as awaited.
+    pub(super) fn confirm_presence(&mut self, core: &mut Core) {
+        if core.connected && self.me.state == ParticipantState::Active {
+            self.activate(core);
+        }
+    }
+
+    fn activate(&mut self, core: &mut Core) {
+        if !self.me.needs_activation() || self.activating {
             return;
         }
         self.activating = true;

@@ -27,7 +27,9 @@ pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
 
 /// Whether a client that resumes was replaced by a newer one under the same sid.
 pub(super) fn is_replaced(claims: &Claims, participant: &Participant) -> bool {
-    participant.presence.rejoins > 0 && claims.issued_at() < participant.token_issued_at
+    let rejoins = participant.presence.rejoins;
+    rejoins > 0 && claims.issued_at() < participant.token_issued_at
+        || claims.rejoins.is_some_and(|own| own < rejoins)
 }
 
 /// What is added to the numbers of a participant's reliable messages. Each new client counts from 1,

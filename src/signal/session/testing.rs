@@ -8,7 +8,9 @@ use flotilla_model::State;
 use flotilla_model::command::{Command, Entry};
 use flotilla_model::event::Event;
 use flotilla_model::fixture;
-use flotilla_model::id::{Epoch, Identity, NodeId, RequestId, RoomName, TrackSid, UnixMillis};
+use flotilla_model::id::{
+    Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName, TrackSid, UnixMillis,
+};
 use flotilla_model::room::Room;
 use flotilla_model::track::{Layer, Quality, TrackCodec};
 use livekit_protocol as proto;
@@ -164,16 +166,33 @@ impl World {
     }
 
     pub(crate) fn begin_join(&mut self, claims: Claims, parameters: JoinParameters) -> usize {
+        self.begin_join_as(Connect { claims, parameters }, None)
+    }
+
+    /// A new client takes over the sid of a seat.
+    pub(crate) fn rejoin(&mut self, former: usize) -> usize {
+        let former = &self.seats[former].session;
+        let connect = Connect {
+            claims: claims(former.identity().as_str()),
+            parameters: parameters(true),
+        };
+        let seat = self.begin_join_as(connect, Some(former.sid().clone()));
+        self.run();
+        seat
+    }
+
+    fn begin_join_as(&mut self, connect: Connect, former: Option<ParticipantSid>) -> usize {
         let seat = self.seats.len();
         self.joined = self.joined.wrapping_add(1);
-        let session = Session::join(
+        let session = Session::join_as(
             self.now,
             Joining {
                 config: Arc::clone(&self.config),
-                connect: Connect { claims, parameters },
+                connect,
                 seed: [self.joined; 32],
                 wall: self.wall(),
             },
+            former,
         );
         self.seats.push(Seat {
             session,

@@ -22,6 +22,7 @@ mod blobs;
 mod data;
 mod join;
 mod publish;
+mod rejoin;
 mod resume;
 mod subscribe;
 

@@ -460,6 +460,7 @@ impl Live {
         let exp = seconds.saturating_add(core.config.refresh_lifetime.as_secs());
         claims.exp = Some(exp.max(core.claims.exp.unwrap_or(0)));
         core.identity.as_str().clone_into(&mut claims.sub);
+        claims.rejoins = Some(self.me.presence.rejoins);
         match token::create(claims, key, secret) {
             Ok(token) => core.reply(Message::RefreshToken(token)),
             Err(error) => tracing::error!(%error, "no token for a client"),

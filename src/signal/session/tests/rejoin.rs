@@ -1,0 +1,149 @@
+//! New joins that take over the sid of a session whose node is gone.
+
+use flotilla_model::cluster::{Formats, LossCause, Node};
+use flotilla_model::encoding::VERSION;
+use flotilla_model::fixture;
+use flotilla_model::id::{BootId, NodeId};
+use flotilla_model::limit::ACTIVATION_MS;
+use flotilla_model::participant::Participant;
+
+use super::*;
+use crate::connect::Reconnect;
+use crate::session::{Claimed, may_adopt, may_rejoin};
+use crate::token::{Claims, verify};
+
+const CONNECTED: media::Event = media::Event::Connected {
+    target: Target::Publisher,
+};
+
+/// Alice is active at node 1. Returns her seat too.
+fn call() -> (World, usize) {
+    let mut world = World::new();
+    for id in [1, 2] {
+        let version = Formats {
+            log: VERSION,
+            mesh: 1,
+        }
+        .tell("0.1.0");
+        world.command(Command::PutNode(Node {
+            version,
+            ..fixture::node(id)
+        }));
+    }
+    let seat = world.enter("alice");
+    world.media(seat, CONNECTED);
+    (world, seat)
+}
+
+fn alice(world: &World) -> &Participant {
+    &world.room().participants[&Identity::from("alice")]
+}
+
+fn refreshed_token(world: &World, seat: usize) -> Claims {
+    let token = world.seats[seat]
+        .replies
+        .iter()
+        .find_map(|reply| match reply {
+            Message::RefreshToken(token) => Some(token),
+            _ => None,
+        });
+    verify(token.expect("is sent"), &world.config.keys, world.wall()).expect("is valid")
+}
+
+#[test]
+fn the_replaced_client_cannot_resume_although_both_joined_with_one_token() {
+    let (mut world, first) = call();
+    let second = world.rejoin(first);
+    let reason = leave(&world, first).map(proto::LeaveRequest::reason);
+    assert_eq!(reason, Some(proto::DisconnectReason::DuplicateIdentity));
+    let reconnect = Reconnect {
+        sid: None,
+        reason: 0,
+    };
+    for (seat, may) in [(first, false), (second, true)] {
+        let token = refreshed_token(&world, seat);
+        assert_eq!(
+            world.seats[second]
+                .session
+                .is_resumable_by(&token, &reconnect),
+            may
+        );
+        assert_eq!(may_adopt(&token, &reconnect, "room", alice(&world)), may);
+    }
+}
+
+#[test]
+fn the_new_client_stays_only_if_its_media_connects() {
+    for connects in [false, true] {
+        let (mut world, first) = call();
+        let second = world.rejoin(first);
+        assert_eq!(alice(&world).state, ParticipantState::Active);
+        if connects {
+            world.media(second, CONNECTED);
+        }
+        world.advance(Duration::from_millis(ACTIVATION_MS));
+        world.command(Command::Expire);
+        assert_eq!(world.room().participants.len(), usize::from(connects));
+    }
+}
+
+#[test]
+fn a_track_keeps_its_sid_if_it_is_published_again_in_time() {
+    let (mut world, first) = call();
+    let kept = world.publish(first, microphone());
+    world.publish(first, camera());
+    let second = world.rejoin(first);
+    assert_eq!(world.publish(second, microphone()), kept);
+    assert_eq!(alice(&world).tracks.len(), 2);
+    world.advance(crate::session::rejoin::REPUBLISH_WITHIN);
+    assert!(alice(&world).tracks.keys().eq([&kept]));
+}
+
+#[test]
+fn the_new_client_inherits_no_wishes_and_no_restriction() {
+    let (mut world, first) = call();
+    let second = world.rejoin(first);
+    assert!(world.seats[second].session.take_keepsake_changed());
+    assert!(may_rejoin(&claims("alice"), alice(&world)));
+    world.ask(second, Asked::SubscriptionPermission(Default::default()));
+    assert!(!may_rejoin(&claims("alice"), alice(&world)));
+}
+
+#[test]
+fn a_takeover_after_a_rejoin_asks_the_client_for_its_messages() {
+    let (mut world, first) = call();
+    world.rejoin(first);
+    let next = world.begin_adopt("alice", parameters(true));
+    world.run();
+    // One node has only numbers of the former client.
+    let acknowledged = crate::session::rejoin::sequence_offset(alice(&world)) + 9;
+    world.input(
+        next,
+        Input::Claimed(Box::new(Claimed {
+            keepsake: None,
+            last_sequence: 7,
+            acknowledged,
+        })),
+    );
+    let answer = &world.seats[next].replies[0];
+    assert!(matches!(answer, Message::Reconnect(answer) if answer.last_message_seq == 1));
+}
+
+#[test]
+fn a_client_that_resumes_during_the_verdict_on_its_node_is_not_awaited() {
+    let (mut world, _) = call();
+    let next = world.begin_adopt("alice", parameters(true));
+    world.command(Command::NodeLost {
+        node: NodeId(1),
+        boot: BootId(1),
+        cause: LossCause::Crashed,
+    });
+    assert!(alice(&world).presence.awaits_client);
+    let claimed = Claimed {
+        keepsake: None,
+        last_sequence: 0,
+        acknowledged: 0,
+    };
+    world.input(next, Input::Claimed(Box::new(claimed)));
+    assert!(!alice(&world).presence.awaits_client);
+}
