@@ -8,8 +8,9 @@ PAGE := src/node/page/dist/index.html
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 # The newest that `go install` takes: later ones replace modules by forks that not every module proxy has.
 LIVEKIT := v1.13.5
+KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(ROUNDS),20) --hears 2 --quiet 1 --no-capture
 
-.PHONY: help demo test unit interop verify fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke page setup build package
+.PHONY: help demo test unit interop verify fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke failover-paths livekit-turn page setup build package
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*##/\t/' | expand -t 17
@@ -70,6 +71,15 @@ failover-smoke: setup build ## a follower killed, a link cut, a node drained, th
 	$(TARGET)/debug/chaos failover --rounds 3 --faults kill-follower,cut-link,drain --quiet 5 \
 		--python 2 --node 2 --chromium 1 --hears 2 --json artifacts/failover-smoke.json $(FAILOVER_ARGS)
 
+failover-paths: setup build ## a node is killed under clients on UDP, TCP and TURN (ROUNDS=20 each), root needed
+	$(KILLS) --python 2 --node 2 --chromium 1 --json artifacts/failover-udp.json
+	$(KILLS) --python 2 --node 2 --chromium 1 --json artifacts/failover-tcp.json --path tcp
+	$(KILLS) --python 2 --node 2 --chromium 1 --json artifacts/failover-turn-tcp.json --path turn-tcp
+	$(KILLS) --python 0 --node 0 --chromium 3 --json artifacts/failover-turn-tls.json --path turn-tls
+
+livekit-turn: setup build ## the TURN tests of LiveKit's server, against Flotilla, root needed
+	tests/livekit-turn.sh $(LIVEKIT) $(TARGET)/debug/flotilla
+
 rolling-upgrade: setup build ## a cluster goes from the version before (OLD=commit) to this one and back during a call with ten clients, then gains a region, root needed
 	tests/previous.sh $(TARGET)/previous $(OLD)
 	$(TARGET)/debug/chaos rolling-upgrade --old $(TARGET)/previous/flotilla --back $(UPGRADE_ARGS)
@@ -112,7 +122,7 @@ bench: setup page ## commits beside etcd, packets beside LiveKit's server and an
 	$(TARGET)/release/bench-commits $(if $(QUICK),--writers 64 --rounds 1 --seconds 3) \
 		$(if $(AGAINST),$(addprefix --against ,$(wildcard $(dir $(AGAINST))bench-commits)))
 	$(TARGET)/release/bench-forward --livekit $(TARGET)/livekit/server $(if $(AGAINST),--against $(AGAINST)) \
-		$(if $(QUICK),--turns 6) $(BENCH_ARGS)
+		$(if $(QUICK),--turns 6 --scenes video:250 --scenes audio:500) $(BENCH_ARGS)
 	$(TARGET)/release/chaos region-latency $(if $(QUICK),--seconds 5)
 	$(if $(QUICK),,tests/bench/builds.sh)
 	$(if $(OLD),tests/bench/builds.sh $(OLD))

@@ -7,6 +7,7 @@
 pub(crate) mod agents;
 mod detection;
 mod faults;
+mod firewall;
 pub(crate) mod judge;
 pub(crate) mod report;
 pub(crate) mod run;
@@ -20,6 +21,7 @@ use clap::Args;
 use crate::Verdict;
 use crate::lab::{self, Names};
 use faults::Fault;
+use firewall::MediaPath;
 use stage::Cast;
 
 /// Options of the plan.
@@ -58,6 +60,9 @@ pub(crate) struct Options {
     /// Each node has an address for media that moves to another node when it dies.
     #[arg(long)]
     floating: bool,
+    /// The only path that a firewall leaves to the clients.
+    #[arg(long, value_enum)]
+    path: Option<MediaPath>,
     /// Do not capture packets, and so prove nothing from the wire.
     #[arg(long)]
     no_capture: bool,

@@ -318,7 +318,8 @@ impl Network {
     }
 }
 
-fn load(switch: &str, rules: &str) -> Result<()> {
+/// Loads nft rules in a namespace.
+pub(crate) fn load(switch: &str, rules: &str) -> Result<()> {
     use std::io::Write as _;
     let mut child = Command::new("ip")
         .args(["netns", "exec", switch, "nft", "-f", "-"])

@@ -146,7 +146,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         return lab::play_apart(NODES, CAST.clients()).await;
     };
     let (wan, cluster) = Wan::start(names, CAST.clients())?;
-    let stage = Stage::around(cluster, CAST, names, HOMES.to_vec()).await?;
+    let stage = Stage::around((cluster, tempfile::tempdir()?), CAST, names, HOMES.to_vec()).await?;
     // Nine nodes and four clients share the machine: a slow answer is no fault.
     stage.fronts.expect_silence(false);
     let mut run = Run {

@@ -23,6 +23,8 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use webrtc::data_channel::DataChannel;
 
+use crate::tunnel::Tunnel;
+
 pub use peer::Sender;
 pub use tap::{Reading, Tap};
 
@@ -86,6 +88,8 @@ pub struct Options {
     pub stays: bool,
     /// Counts media where it arrives and decrypts only samples of it: for load.
     pub tap: Option<Arc<Tap>>,
+    /// Carries its media over TCP instead of UDP.
+    pub tunnel: Option<Tunnel>,
     /// How long to wait for the join and for the transport.
     pub timeout: Duration,
     /// Base URLs to ask in turn for the session when the signal connection is lost, as SDKs ask their one URL,
@@ -110,6 +114,7 @@ impl Options {
             publishes: true,
             stays: false,
             tap: None,
+            tunnel: None,
             timeout: Duration::from_secs(15),
             resume_at: Vec::new(),
             silence_max: Duration::from_secs(15),
@@ -147,11 +152,14 @@ impl Client {
     ///
     /// # Errors
     /// The HTTP status and text of a refusal, or what did not happen within the timeout.
-    pub async fn connect(options: Options) -> Result<Self> {
+    pub async fn connect(mut options: Options) -> Result<Self> {
         let timeout = options.timeout;
         let (socket, join) = tokio::time::timeout(timeout, signal::open(&options))
             .await
             .context("no answer to the join")??;
+        if let Some((tunnel, server)) = options.tunnel.as_mut().zip(join.ice_servers.first()) {
+            tunnel.login = (server.username.clone(), server.credential.clone());
+        }
         let (packet_in, packets) = mpsc::channel(QUEUE);
         let (message_in, messages) = mpsc::channel(QUEUE);
         let (responses, _) = broadcast::channel(1024);

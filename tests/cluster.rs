@@ -664,6 +664,10 @@ pub fn merge(into: &mut Value, settings: &Value) {
     }
 }
 
-fn free_tcp() -> Result<u16> {
+/// A TCP port that is free on loopback.
+///
+/// # Errors
+/// If there is none.
+pub fn free_tcp() -> Result<u16> {
     free_ports(1, |port| TcpListener::bind(("127.0.0.1", port)).is_ok())
 }

@@ -6,4 +6,6 @@ pub mod cluster;
 pub mod disk;
 pub mod process;
 pub mod room_service;
+pub mod tls;
 pub mod token;
+pub mod tunnel;

@@ -6,6 +6,9 @@ cd "$(dirname "$0")/.."
 
 declare -A packages=(
   [chromium]=chromium
+  [firefox-esr]=firefox-esr
+  [openssl]=openssl
+  [certutil]=libnss3-tools
   [etcd]=etcd-server
   [ip]=iproute2
   [nft]=nftables

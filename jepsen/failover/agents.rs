@@ -139,21 +139,28 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Starts the process in its namespace and waits until it takes orders.
+    /// Starts the process in its namespace and waits until it takes orders. The folder gets its log, and may
+    /// have the nodes' names and certificate.
     pub(crate) async fn start(
         names: Names,
         index: usize,
         kind: Kind,
         identity: String,
-        log: &Path,
+        folder: &Path,
     ) -> Result<Self> {
         let (program, script) = kind.command();
         let log = std::fs::File::options()
             .create(true)
             .append(true)
-            .open(log)?;
+            .open(folder.join("agents.txt"))?;
+        let wrapper = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/as-client.sh");
+        let wrapper = folder
+            .join("hosts")
+            .exists()
+            .then_some([Path::new(wrapper), folder]);
         let mut child = Command::new("ip")
             .args(["netns", "exec", &names.client(index)])
+            .args(wrapper.into_iter().flatten())
             .arg(program)
             .arg(script)
             .stdin(Stdio::piped())

@@ -36,10 +36,11 @@ pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) ->
     if faults.is_empty() || options.rounds == 0 {
         return Ok(Verdict::Vacuous("no fault was injected".to_owned()));
     }
-    let mut stage = Stage::set(
+    let mut stage = Stage::set_on(
+        options.path,
         options.cast(),
         names,
-        &places(names, None, options.floating),
+        places(names, None, options.floating),
     )
     .await?;
     let outcome = stage.play(&options, &faults, out.as_deref()).await;
@@ -64,7 +65,7 @@ impl Stage {
         let mut report = Report::new(quiet);
         for fault in faults {
             // Sessions begin within the capture, so that their keys are known from the first packet.
-            let capture = if options.no_capture {
+            let capture = if options.no_capture || options.path.is_some() {
                 None
             } else {
                 let file = self.folder.path().join(format!("{}.pcap", fault.name()));
@@ -77,6 +78,7 @@ impl Stage {
                 report::print_round(fault.name(), &round);
                 round.write(out, &format!("failover-{}-{number}", fault.name()))?;
                 rounds.push(round);
+                options.path.map_or(Ok(()), |path| path.confirm(self))?;
             }
             let wire = capture.map(|capture| prove(capture, out)).transpose()?;
             report.add(fault.name(), rounds, wire);

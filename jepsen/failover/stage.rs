@@ -14,6 +14,7 @@ use testkit::cluster::{Cluster, Place, wait};
 use testkit::token;
 
 use super::agents::{Agent, Kind, Media};
+use super::firewall::MediaPath;
 use super::judge::{Client, Judgement, Touched, Window, judge};
 use super::report::{self, Quiet, Report};
 use crate::clock::{Ms, now_ms};
@@ -97,14 +98,30 @@ pub(crate) struct Stage {
 impl Stage {
     /// Starts the nodes at their places and a process for each client, which has not joined yet.
     pub(crate) async fn set(cast: Cast, names: Names, places: &[Place]) -> Result<Self> {
-        let cluster = tokio::task::block_in_place(|| Cluster::start_at(places, &json!({})))?;
+        Self::set_on(None, cast, names, places.to_vec()).await
+    }
+
+    /// The same behind a firewall that leaves one path.
+    pub(super) async fn set_on(
+        path: Option<MediaPath>,
+        cast: Cast,
+        names: Names,
+        mut places: Vec<Place>,
+    ) -> Result<Self> {
+        let folder = TempDir::new()?;
+        let settings = path.map_or(Ok(json!({})), |path| {
+            path.settings(&mut places, folder.path())
+        })?;
+        let cluster = tokio::task::block_in_place(|| Cluster::start_at(&places, &settings))?;
         let homes = (1..=NODES).cycle().take(cast.clients()).collect();
-        Self::around(cluster, cast, names, homes).await
+        let stage = Self::around((cluster, folder), cast, names, homes).await?;
+        path.map_or(Ok(()), |path| path.enforce(&stage))?;
+        Ok(stage)
     }
 
     /// The same with nodes that run, and a node for each client.
     pub(crate) async fn around(
-        cluster: Cluster,
+        (cluster, folder): (Cluster, TempDir),
         cast: Cast,
         names: Names,
         homes: Vec<u64>,
@@ -123,12 +140,10 @@ impl Stage {
             .map(|node| node.client_address().parse())
             .collect::<Result<_, _>>()?;
         let fronts = Fronts::open(SWITCH_ADDRESS.into(), addresses, homes.clone()).await?;
-        let folder = TempDir::with_prefix("flotilla-failover-")?;
-        let log = folder.path().join("agents.txt");
         let mut agents = Vec::new();
         for (index, (kind, number)) in kinds.into_iter().enumerate() {
             let identity = format!("{}-{}", kind.name(), number + 1);
-            agents.push(Agent::start(names, index, kind, identity, &log).await?);
+            agents.push(Agent::start(names, index, kind, identity, folder.path()).await?);
         }
         Ok(Self {
             cluster,

@@ -259,6 +259,11 @@ pub enum Command {
         /// Which node.
         node: NodeId,
     },
+    /// Another node is lost. Peers whose TURN allocation was there fail now, without waiting for ICE.
+    NodeLost {
+        /// That node.
+        node: NodeId,
+    },
     /// Sends a local track to another node.
     RelayTo {
         /// Which track.

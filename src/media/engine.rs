@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, NodeId};
+use flotilla_model::track::Kind;
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
 
@@ -38,12 +39,14 @@ use crate::discard::{Discard, DiscardCounts};
 use crate::event::Event;
 use crate::forward::{Router, RouterConfig};
 use crate::index::IdMap;
+use crate::path::{Path, PathKind};
 use crate::peer::demux::{Class, classify};
 use crate::peer::dtls::Certificate;
-use crate::peer::ice::{IceTimeouts, request_ufrag};
+use crate::peer::ice::{Candidate, IceTimeouts, request_ufrag};
 use crate::peer::negotiation::{Due, Limits};
 use crate::peer::sctp::{DataCounts, DataLimits};
 use crate::peer::transport::TransportEvent;
+use crate::relay::loan::Way;
 use crate::stats::Stats;
 use crate::transmit::TransmitQueue;
 
@@ -79,8 +82,8 @@ pub struct EngineConfig {
     /// keys of the former one are not at hand. [`EngineConfig::new`] sets the cluster's, with which
     /// such clients stay silent.
     pub fresh_certificate: Arc<Certificate>,
-    /// Addresses of the shard's socket as clients see them, best first.
-    pub candidates: Vec<SocketAddr>,
+    /// The shard's addresses as clients see them, best first.
+    pub candidates: Vec<Candidate>,
     /// Where the counters of packets to other nodes begin. To rise by at least one for each packet that
     /// an earlier engine of the same start and shard sent; its age in nanoseconds does.
     pub counters_from: u64,
@@ -123,7 +126,7 @@ impl EngineConfig {
             relay_secret,
             fresh_certificate: certificate.clone(),
             certificate,
-            candidates,
+            candidates: candidates.into_iter().map(Candidate::Udp).collect(),
             counters_from: 0,
             seed,
             checkpoint_interval: Duration::from_secs(1),
@@ -225,18 +228,21 @@ impl Engine {
         }
     }
 
-    /// Takes a datagram of the shard's socket. Media is decrypted in place; subscribers get it with
+    /// Takes a datagram from a path. Media is decrypted in place; subscribers get it with
     /// [`Self::forward`].
-    pub fn handle_datagram(&mut self, now: Instant, from: SocketAddr, bytes: &mut [u8]) {
+    pub fn handle_datagram(&mut self, now: Instant, from: impl Into<Path>, bytes: &mut [u8]) {
+        let from = from.into();
         let outcome = match classify(bytes) {
-            Class::Relay => {
+            Class::Relay if matches!(from.kind, PathKind::Udp(_)) => {
                 let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
                 // The router counts what it refuses.
-                let _ = self.router.handle_relay(now, from, bytes, &mut wire);
+                let _ = self
+                    .router
+                    .handle_relay(now, from.remote(), bytes, &mut wire);
                 self.take_on_loan(now, bytes)
             }
             class => match self.handle_client(now, from, bytes, class) {
-                Err(Discard::UnknownPeer) => self.pass_up(now, from, bytes),
+                Err(Discard::UnknownPeer) => self.tell_borrower(now, from, Way::Up, bytes),
                 outcome => outcome,
             },
         };
@@ -249,7 +255,7 @@ impl Engine {
     fn handle_client(
         &mut self,
         now: Instant,
-        from: SocketAddr,
+        from: Path,
         bytes: &mut [u8],
         class: Class,
     ) -> Result<(), Discard> {
@@ -264,8 +270,35 @@ impl Engine {
 
     /// Whose address this is. Also after a panic, when nothing else may be asked any more.
     #[must_use]
-    pub fn peer_at(&self, address: SocketAddr) -> Option<PeerId> {
+    pub fn peer_at(&self, address: Path) -> Option<PeerId> {
         self.addresses.get(address)
+    }
+
+    /// Whether a peer has this ICE user name fragment.
+    #[must_use]
+    pub fn has_ufrag(&self, ufrag: &str) -> bool {
+        self.ufrags.contains_key(ufrag)
+    }
+
+    /// The path of each connected peer.
+    pub fn paths(&self) -> impl Iterator<Item = (PeerId, Path)> {
+        let connected = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.transport.is_connected());
+        connected.filter_map(|(id, peer)| Some((*id, peer.transport.destination()?)))
+    }
+
+    /// A connection has dropped video, because its client reads too slowly. That client's video pauses,
+    /// and goes on with key frames of lower layers.
+    pub fn handle_congestion(&mut self, now: Instant, path: Path) {
+        match self.addresses.get(path) {
+            Some(id) if self.peers.get(&id).is_some_and(|peer| peer.lives_at(path)) => {
+                self.router.peer_stalled(now, id)
+            }
+            Some(_) => {}
+            None => _ = self.tell_borrower(now, path, Way::Congested, &[]),
+        }
     }
 
     /// Takes an order.
@@ -388,12 +421,7 @@ impl Engine {
         }
     }
 
-    fn handle_rtp(
-        &mut self,
-        now: Instant,
-        from: SocketAddr,
-        bytes: &mut [u8],
-    ) -> Result<(), Discard> {
+    fn handle_rtp(&mut self, now: Instant, from: Path, bytes: &mut [u8]) -> Result<(), Discard> {
         let id = self.addresses.get(from).ok_or(Discard::UnknownPeer)?;
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
         let packets_max = self.config.packets_per_second;
@@ -412,12 +440,7 @@ impl Engine {
         Ok(())
     }
 
-    fn handle_rtcp(
-        &mut self,
-        now: Instant,
-        from: SocketAddr,
-        bytes: &mut [u8],
-    ) -> Result<(), Discard> {
+    fn handle_rtcp(&mut self, now: Instant, from: Path, bytes: &mut [u8]) -> Result<(), Discard> {
         let id = self.addresses.get(from).ok_or(Discard::UnknownPeer)?;
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
         let receiver = peer.transport.receiver().ok_or(Discard::NotConnected)?;
@@ -431,7 +454,7 @@ impl Engine {
         Ok(())
     }
 
-    fn handle_stun(&mut self, now: Instant, from: SocketAddr, bytes: &[u8]) -> Result<(), Discard> {
+    fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let ufrag = request_ufrag(bytes).ok_or(Discard::StunRefused)?;
         let id = *self.ufrags.get(ufrag).ok_or(Discard::UnknownPeer)?;
         // A client that forges its source address must not take over that of a live one.
@@ -453,7 +476,7 @@ impl Engine {
         outcome
     }
 
-    fn handle_dtls(&mut self, now: Instant, from: SocketAddr, bytes: &[u8]) -> Result<(), Discard> {
+    fn handle_dtls(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let id = self.addresses.get(from).ok_or(Discard::UnknownPeer)?;
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
         if peer.quiet {
@@ -588,8 +611,13 @@ impl Engine {
                 .set_receive(now, id, peer.negotiation.receive_sections());
         }
         if peer.role != PeerRole::Publisher {
-            self.router
-                .set_send(now, id, peer.negotiation.send_sections());
+            let sections = peer.negotiation.send_sections();
+            let video = sections
+                .iter()
+                .filter(|section| section.kind == Kind::Video);
+            let types = video.flat_map(|section| section.rtx_pt.into_iter().chain([section.pt]));
+            peer.video_types = types.fold(0, |all, one| all | 1 << (one & 0x7f));
+            self.router.set_send(now, id, sections);
         }
         for track in peer.negotiation.take_ended() {
             self.push_event(Event::TrackEnded { peer: id, track });

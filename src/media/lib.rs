@@ -11,7 +11,10 @@ pub mod engine;
 pub mod event;
 mod fetch;
 pub mod forward;
+pub mod framing;
 pub mod index;
+pub mod outbox;
+pub mod path;
 pub mod peer;
 pub mod reach;
 pub mod receive;
@@ -21,7 +24,7 @@ pub mod send;
 pub mod stats;
 mod tick;
 pub mod transmit;
-pub mod via;
+pub mod turn;
 
 /// Where a test's time begins: the one place of this crate that looks at a clock.
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! which groups neighbours with the same destination into GSO messages and sends everything with
 //! `sendmmsg`, then calls [`TransmitQueue::clear`]. Nothing is allocated while it is in use.
 
-use std::net::SocketAddr;
+use crate::path::Path;
 
 /// Longest datagram: Ethernet's MTU less IPv6 and UDP headers, rounded up to a cache line.
 pub const DATAGRAM_LEN_MAX: usize = 1_472;
@@ -13,11 +13,13 @@ pub const DATAGRAM_LEN_MAX: usize = 1_472;
 #[derive(Clone, Copy, Debug)]
 pub struct Datagram {
     /// Destination.
-    pub to: SocketAddr,
+    pub to: Path,
     /// Where it starts in the arena.
     pub start: u32,
     /// Its length in bytes.
     pub len: u16,
+    /// It is an RTP packet with video. Set only on paths that end in a connection.
+    pub is_video: bool,
 }
 
 /// Bounded queue of outgoing datagrams. When it is full new datagrams are dropped and counted: the
@@ -83,7 +85,7 @@ impl TransmitQueue {
     }
 
     /// Forgets the datagrams to addresses that `keep` does not name. Returns how many those are.
-    pub fn retain(&mut self, mut keep: impl FnMut(SocketAddr) -> bool) -> usize {
+    pub fn retain(&mut self, mut keep: impl FnMut(Path) -> bool) -> usize {
         let before = self.datagrams.len();
         self.datagrams.retain(|datagram| keep(datagram.to));
         before - self.datagrams.len()
@@ -98,7 +100,7 @@ impl TransmitQueue {
     /// Queues a datagram that `write` builds in place: it gets [`DATAGRAM_LEN_MAX`] bytes with
     /// arbitrary content and returns the length used; 0 queues nothing. Returns whether a
     /// datagram was queued.
-    pub fn push_with(&mut self, to: SocketAddr, write: impl FnOnce(&mut [u8]) -> usize) -> bool {
+    pub fn push_with(&mut self, to: Path, write: impl FnOnce(&mut [u8]) -> usize) -> bool {
         if self.datagrams.len() >= self.datagrams_max {
             self.dropped += 1;
             return false;
@@ -113,19 +115,27 @@ impl TransmitQueue {
             to,
             start: self.used as u32,
             len: len as u16,
+            is_video: false,
         });
         self.used += len;
         true
     }
 
+    /// Marks the datagram that was queued last as video.
+    pub(crate) fn mark_video(&mut self) {
+        if let Some(last) = self.datagrams.last_mut() {
+            last.is_video = true;
+        }
+    }
+
     /// Queues a copy of ready bytes. Returns whether it was queued: not if it is too long or the
     /// queue is full.
-    pub fn push(&mut self, to: SocketAddr, bytes: &[u8]) -> bool {
+    pub fn push(&mut self, to: impl Into<Path>, bytes: &[u8]) -> bool {
         if bytes.len() > DATAGRAM_LEN_MAX {
             self.dropped += 1;
             return false;
         }
-        self.push_with(to, |buffer| {
+        self.push_with(to.into(), |buffer| {
             buffer[..bytes.len()].copy_from_slice(bytes);
             bytes.len()
         })
@@ -136,8 +146,8 @@ impl TransmitQueue {
 mod tests {
     use super::*;
 
-    fn address(port: u16) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], port))
+    fn address(port: u16) -> Path {
+        std::net::SocketAddr::from(([127, 0, 0, 1], port)).into()
     }
 
     #[test]

@@ -27,6 +27,7 @@ use tracing::info;
 use self::gate::Gate;
 use self::proto::admin_server::AdminServer;
 use self::service::AdminService;
+use crate::connectivity::paths::PathService;
 use crate::control::takeovers::Takeovers;
 use crate::mesh::Mesh;
 use crate::tcp::Port;
@@ -86,6 +87,8 @@ pub struct AdminContext {
     pub mesh: Mesh,
     /// The media engines' counters.
     pub media: MediaStats,
+    /// The paths of participants, at any node.
+    pub paths: PathService,
     /// Who was taken over.
     pub takeovers: Takeovers,
 }

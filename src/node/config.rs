@@ -4,7 +4,7 @@
 //! `cli` loads it, `run` hands it round in an `Arc`. [`ClusterConfig`] must be equal on all nodes:
 //! its hash is compared when a node joins. [`keys`] is the table of all keys.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 pub(crate) mod access;
+mod connectivity;
 pub mod keys;
 mod limit;
 pub mod reference;
@@ -22,12 +23,14 @@ mod region;
 pub mod strict;
 mod value;
 
+pub use connectivity::{Connectivity, TurnConfig};
 use limit::NodeFile;
 pub use limit::{LimitConfig, Network, NodeLimits};
 pub use region::RegionConfig;
 pub use value::parse_duration;
-use value::{Period, PortRange};
+use value::{IpList, Period, PortRange};
 
+use crate::interfaces::wildcard;
 use crate::moving::Means;
 
 /// Why a configuration cannot be used.
@@ -207,12 +210,14 @@ pub struct Config {
     pub prometheus_auth: Option<(String, Secret)>,
     /// First UDP port of media.
     pub udp_port: u16,
-    /// Address that media listens on.
-    pub media_ip: IpAddr,
+    /// Addresses that media listens on; at least one.
+    pub media_ips: Vec<IpAddr>,
+    /// TCP, TLS and TURN.
+    pub connectivity: Connectivity,
     /// Address for media that moves to another node with this node's people.
     pub floating: Option<Floating>,
-    /// Address offered for media.
-    pub node_ip: Option<IpAddr>,
+    /// Addresses offered for media; none: the host's own.
+    pub node_ips: Vec<IpAddr>,
     /// Offer loopback.
     pub loopback_candidate: bool,
     /// Seconds between clients' pings.
@@ -316,7 +321,7 @@ struct Prometheus {
 struct Rtc {
     udp_port: Option<PortRange>,
     bind_address: Option<IpAddr>,
-    node_ip: Option<IpAddr>,
+    node_ip: IpList,
     floating_ip: Option<IpAddr>,
     floating_interface: Option<String>,
     floating_command: Option<PathBuf>,
@@ -455,6 +460,7 @@ impl Config {
         access::check_given(&root)?;
         let NodeFile { limit } = typed(root.clone())?;
         limit.check()?;
+        let connectivity = Connectivity::new(typed(root.clone())?)?;
         let file: File = typed(root)?;
         let mut keys = parse_keys(&file.keys)?;
         if let Some(path) = &file.key_file {
@@ -484,7 +490,7 @@ impl Config {
                 "must not be less than signal.ping_interval, and neither may be 0",
             ));
         }
-        let bind_addresses: Vec<IpAddr> = file
+        let mut bind_addresses: Vec<IpAddr> = file
             .bind_addresses
             .iter()
             .filter(|text| !text.is_empty())
@@ -494,6 +500,10 @@ impl Config {
                 })
             })
             .collect::<Result<_, _>>()?;
+        if bind_addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
+            // It takes the port on every other address too.
+            bind_addresses = vec![Ipv6Addr::UNSPECIFIED.into()];
+        }
         let floating = floating(&file.rtc, &bind_addresses, udp)?;
         access::check_api_keys(&keys, file.development)?;
         access::check_demo(&file.demo)?;
@@ -521,11 +531,12 @@ impl Config {
                 .data_dir
                 .unwrap_or_else(|| "flotilla-data".into()),
             port: file.port.unwrap_or(7880),
-            media_ip: file
-                .rtc
-                .bind_address
-                .or_else(|| bind_addresses.first().copied())
-                .unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+            media_ips: match file.rtc.bind_address {
+                Some(address) => vec![address],
+                None if bind_addresses.is_empty() => vec![wildcard()],
+                None => bind_addresses.clone(),
+            },
+            connectivity,
             bind_addresses,
             shared_port: file.shared_port,
             keys,
@@ -540,7 +551,7 @@ impl Config {
             prometheus_port: file.prometheus.port.or(file.prometheus_port),
             prometheus_auth,
             udp_port: udp.first,
-            node_ip: file.rtc.node_ip,
+            node_ips: file.rtc.node_ip.0,
             floating,
             loopback_candidate: file
                 .rtc
@@ -603,7 +614,7 @@ impl Config {
                     0 => 0,
                     first => first + shard,
                 };
-                SocketAddr::new(self.media_ip, port)
+                SocketAddr::new(self.media_ips[0], port)
             })
             .collect()
     }
@@ -770,7 +781,8 @@ fn floating(
         };
     };
     let is_in_use = bind_addresses.contains(&address)
-        || [rtc.bind_address, rtc.node_ip].contains(&Some(address));
+        || rtc.bind_address == Some(address)
+        || rtc.node_ip.0.contains(&address);
     if is_in_use || address.is_unspecified() || address.is_multicast() {
         let reason =
             "must be an address that nothing else of this node uses: it moves to another node";
@@ -811,7 +823,7 @@ fn address(
     let host = if loopback {
         IpAddr::V4(Ipv4Addr::LOCALHOST)
     } else {
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+        wildcard()
     };
     let Some(text) = given else {
         return Ok(SocketAddr::new(host, port));

@@ -44,7 +44,7 @@ mod twirp;
 pub use body::{Bodies, discard};
 pub use metrics::router as metrics_router;
 pub use rtc::JoinLimit;
-pub use serve::serve;
+pub use serve::{Io, serve, serve_one};
 
 /// How long browsers may remember the answer to a preflight request.
 const PREFLIGHT_AGE: Duration = Duration::from_secs(86_400);
@@ -165,6 +165,9 @@ pub fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
         Some(Protocol::TCP),
     )?;
     socket.set_reuse_address(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
     if shared {
         socket.set_reuse_port(true)?;
     }
@@ -178,7 +181,7 @@ pub fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
 #[must_use]
 pub fn addresses(bind: &[IpAddr], port: u16) -> Vec<SocketAddr> {
     if bind.is_empty() {
-        return vec![SocketAddr::from(([0, 0, 0, 0], port))];
+        return vec![SocketAddr::new(crate::interfaces::wildcard(), port)];
     }
     bind.iter().map(|ip| SocketAddr::new(*ip, port)).collect()
 }

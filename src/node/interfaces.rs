@@ -3,15 +3,25 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Addresses of interfaces that are up, loopback and link-local ones left out, in the system's order.
+/// Addresses of interfaces that are up, loopback and link-local ones left out, IPv4 first.
 #[must_use]
 pub fn addresses() -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = all()
         .into_iter()
         .filter(|address| is_usable(*address))
         .collect();
+    found.sort_by_key(IpAddr::is_ipv6);
     found.dedup();
     found
+}
+
+/// The address that listens on all interfaces: `::` for both families, or `0.0.0.0` on a host without IPv6.
+#[must_use]
+pub fn wildcard() -> IpAddr {
+    match std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)) {
+        Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
+        Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+    }
 }
 
 fn is_usable(address: IpAddr) -> bool {

@@ -15,6 +15,7 @@ pub mod budget;
 pub mod cli;
 pub mod clock;
 pub mod config;
+pub mod connectivity;
 pub mod control;
 pub mod data_dir;
 pub mod http;

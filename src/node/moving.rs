@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use flotilla_media::via;
+use flotilla_media::path::{Local, MOVING};
 use tokio::process::Command;
 
 #[cfg(target_os = "linux")]
@@ -32,7 +32,7 @@ pub struct Moving {
 
 /// An address that is held, or was.
 struct Known {
-    number: via::Local,
+    number: Local,
     address: IpAddr,
     is_held: bool,
 }
@@ -44,7 +44,7 @@ impl Moving {
 
     /// The address with this number; `None` for that of the main socket.
     #[must_use]
-    pub fn address(&self, number: via::Local) -> Option<IpAddr> {
+    pub fn address(&self, number: Local) -> Option<IpAddr> {
         let known = self.lock();
         let held = known
             .iter()
@@ -55,18 +55,19 @@ impl Moving {
     /// Notes an address as held, and gives its number: the one that it had before, so that clients whose
     /// paths are marked with it are served again, or one that no address of late has had. `None` if all
     /// are in use.
-    pub fn insert(&self, address: IpAddr) -> Option<via::Local> {
+    pub fn insert(&self, address: IpAddr) -> Option<Local> {
         let mut known = self.lock();
         if let Some(known) = known.iter_mut().find(|known| known.address == address) {
             known.is_held = true;
             return Some(known.number);
         }
-        if known.len() == usize::from(via::OWN_MAX) {
+        if known.len() == MOVING.len() {
             let oldest = known.iter().position(|known| !known.is_held)?;
             known.remove(oldest);
         }
-        let number =
-            (1..=via::OWN_MAX).find(|number| known.iter().all(|known| known.number != *number))?;
+        let number = MOVING
+            .into_iter()
+            .find(|number| known.iter().all(|known| known.number != *number))?;
         known.push(Known {
             number,
             address,
@@ -76,7 +77,7 @@ impl Moving {
     }
 
     /// Notes that an address is held no more; its number.
-    pub fn remove(&self, address: IpAddr) -> Option<via::Local> {
+    pub fn remove(&self, address: IpAddr) -> Option<Local> {
         let mut known = self.lock();
         let held = known
             .iter_mut()
@@ -169,7 +170,7 @@ mod tests {
         assert_eq!(moving.address(2), Some(address(2)));
         assert_eq!(moving.address(0), None);
         assert_eq!(moving.remove(address(3)), Some(3));
-        for number in 5..=u8::MAX {
+        for number in 5..=*MOVING.end() as u8 {
             assert_eq!(moving.insert(address(number)), Some(number.into()));
         }
         let last = IpAddr::from([10, 0, 0, 1]);

@@ -33,6 +33,7 @@ use crate::telemetry::Metrics;
 
 mod addresses;
 mod api;
+mod client_ports;
 mod clients;
 mod media;
 mod member;
@@ -118,15 +119,17 @@ impl Node {
         };
         let (member, arriving) = Member::join(&start, founding, cluster_port, &mut tasks).await?;
         clients.spawn(&mut tasks, receive(member.hub.clone(), arriving));
-        let media = Media::start(&start, &member, ports.media)?;
+        let media = Media::start(&start, &member, ports.media, ports.beside)?;
         let region = Region::start(&start, &member, media, &mut tasks).await?;
         region.follow_others(&start, &clients, &mut tasks).await;
         let api = Api {
             start: &start,
             region: &region,
             admission: &admission,
+            paths: &member.paths,
         };
-        let http_addresses = api.serve_http((ports.http, ports.metrics), &clients, &mut tasks)?;
+        let http_addresses =
+            api.serve_clients((ports.clients, ports.metrics), &clients, &mut tasks)?;
         let stop_admin_port = api.serve_admin(ports.admin, &mut tasks)?;
 
         let Start {
@@ -321,7 +324,9 @@ fn offline_address(config: &Config) -> anyhow::Result<String> {
     let bind = config.cluster_bind;
     let ip = if bind.ip().is_unspecified() {
         config
-            .node_ip
+            .node_ips
+            .first()
+            .copied()
             .or_else(|| crate::interfaces::addresses().first().copied())
             .context("this host has no usable address: set cluster.advertise")?
     } else {

@@ -705,7 +705,7 @@ impl Task {
     /// The shard gets to know the session.
     async fn attach(&mut self) {
         if !std::mem::replace(&mut self.attached, true) {
-            let attach = Order::Attach(self.key, self.inbox.clone());
+            let attach = Order::Attach(self.key, self.session.sid().clone(), self.inbox.clone());
             self.shard.send(attach).await;
         }
     }

@@ -1,4 +1,4 @@
-//! A shard: one thread with one UDP socket and one media engine.
+//! A shard: one thread with one UDP port, its clients' connections and one media engine.
 //!
 //! Sessions and the reconciler send orders through a [`ShardHandle`]; events of a peer go straight
 //! to its session's inbox, the rest to the node. The thread owns the engine, so no packet waits for
@@ -18,8 +18,9 @@ use flotilla_control::lease::Lease;
 use flotilla_media::command::{Channel, Command, Continuation};
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats};
 use flotilla_media::event::Event;
-use flotilla_media::via;
-use flotilla_model::id::{NodeId, TrackSid};
+use flotilla_media::path::{ConnectionId, Local, Path, PathKind};
+use flotilla_media::peer::ice::Candidate;
+use flotilla_model::id::{NodeId, ParticipantSid, TrackSid};
 use flotilla_signal::media::Target;
 use rand::RngCore as _;
 use tokio::sync::{mpsc, oneshot};
@@ -30,13 +31,22 @@ use crate::session::inbox::{Inbox, Message, Standing};
 use crate::telemetry::Metrics;
 use crate::udp::{Socket, Waker};
 
+pub mod connection;
+mod connections;
+mod lapsed;
 mod priority;
+
+use connection::Connection;
+use connections::Connections;
+use lapsed::{Lapsed, STOPPED, lateness};
 
 /// Orders waiting for the thread. When the queue is full the sender waits (sessions, reconciler) or
 /// drops (data that may be lost).
 const ORDERS_MAX: usize = 16 * 1024;
 /// Node-wide events waiting. When full the newest is dropped: levels are repeated, the rest is for display.
 const EVENTS_MAX: usize = 4 * 1024;
+/// Datagrams of the TURN port waiting for the thread. When the queue is full the newest is dropped.
+const TURN_DATAGRAMS_MAX: usize = 4 * 1024;
 /// Orders handled before the socket is looked at again.
 const ORDERS_PER_TURN: usize = 512;
 /// Time after which the socket is looked at again, however many orders wait: an answer to a large
@@ -50,31 +60,16 @@ const GATHER: Duration = Duration::from_micros(500);
 /// No datagram waits longer than this between engine and socket.
 const WINDOW: Duration = Duration::from_millis(2);
 
-/// While this node's lease does not hold, a client or node that was heard from this recently is still
-/// served: it is, by whom it chose. libwebrtc checks its path every 2.5 s when it has nothing else to send.
-/// Less than after which a client that hears nothing looks for another node: browsers give a path up after 5 s,
-/// signalling its connection after its timeout for pings. When the way to it is free again it may be served there.
-const HEARD_MAX: Duration = Duration::from_secs(3);
-/// Datagrams that were waiting while the process was stopped are no sign of that: until all of them have been
-/// read, and every turn has been in time for this long, none is taken for one. A process with a few milliseconds
-/// of processor in each tenth of a second never gets there.
-const WAKING: Duration = Duration::from_millis(500);
-/// A thread that woke up this much too late was stopped, and with it the process, or has hardly any processor:
-/// others may have decided meanwhile, or a client have left without its session having come to read that.
-/// Less than a process without its share waits for the next period of the kernel's quota (100 ms).
-const STOPPED: Duration = Duration::from_millis(60);
-/// How long a lease may have ended before it matters to a process that ran all the time: on a busy
-/// machine its renewal is late now and then.
-const LATE_MAX: Duration = Duration::from_secs(1);
-/// Addresses remembered as heard from.
-const HEARD_ADDRESSES_MAX: usize = 64 * 1024;
-
 /// What a shard thread can be asked.
 pub enum Order {
     /// For the engine.
     Engine(Command),
     /// Where a session's events go, from its first peer on.
-    Attach(SessionKey, Inbox),
+    Attach(SessionKey, ParticipantSid, Inbox),
+    /// A client's connection is this shard's from now on.
+    Connection(Box<Connection>),
+    /// Whether a peer here has this ICE user name fragment.
+    HasUfrag(String, oneshot::Sender<bool>),
     /// The session ended: its peers close.
     Detach(SessionKey),
     /// The session is another node's now: its connections close, and those whose paths can be lent are
@@ -87,7 +82,7 @@ pub enum Order {
     /// The shard has another address of its own.
     Open(Box<Socket>),
     /// That address is another node's from now on.
-    Close(via::Local),
+    Close(Local),
     /// A view of the engine, for metrics and the admin API.
     Inspect(oneshot::Sender<ShardView>),
     /// End the thread.
@@ -121,6 +116,8 @@ pub enum ShardEvent {
 pub struct ShardView {
     /// The engine's states and counters.
     pub stats: EngineStats,
+    /// The path of each peer connection that is up.
+    pub paths: Vec<(ParticipantSid, Path)>,
 }
 
 impl ShardView {
@@ -193,6 +190,7 @@ impl ShardView {
 #[derive(Clone)]
 pub struct ShardHandle {
     orders: mpsc::Sender<Order>,
+    datagrams: mpsc::Sender<(ConnectionId, Vec<u8>)>,
     waker: Waker,
     /// Position in the node's list.
     pub index: usize,
@@ -218,6 +216,23 @@ impl ShardHandle {
         let taken = self.orders.try_send(order).is_ok();
         self.waker.wake();
         taken
+    }
+
+    /// Passes on a datagram that the TURN port has received for a connection. Returns whether there was room.
+    pub fn offer_datagram(&self, connection: ConnectionId, datagram: &[u8]) -> bool {
+        let taken = self
+            .datagrams
+            .try_send((connection, datagram.to_vec()))
+            .is_ok();
+        self.waker.wake();
+        taken
+    }
+
+    /// Whether a peer of this shard has an ICE user name fragment.
+    pub async fn has_ufrag(&self, ufrag: &str) -> bool {
+        let (answer, has) = oneshot::channel();
+        self.send(Order::HasUfrag(ufrag.to_owned(), answer)).await;
+        has.await == Ok(true)
     }
 
     /// The engine's counters; `None` if the shard does not answer.
@@ -255,20 +270,25 @@ impl Shards {
             handles: Vec::new(),
             threads: Vec::new(),
         };
-        for (index, (socket, waker)) in sockets.into_iter().enumerate() {
+        for (index, (mut socket, waker)) in sockets.into_iter().enumerate() {
             let (orders, orders_out) = mpsc::channel(ORDERS_MAX);
             let address = socket.local_address()?;
             let mut config = engine.clone();
             config.shard = index as u16;
-            config.candidates = config
-                .candidates
-                .iter()
-                .map(|candidate| SocketAddr::new(candidate.ip(), address.port()))
-                .collect();
+            for candidate in &mut config.candidates {
+                if let Candidate::Udp(candidate) = candidate {
+                    candidate.set_port(address.port());
+                }
+            }
+            let (datagrams, datagrams_out) = mpsc::channel(TURN_DATAGRAMS_MAX);
+            let connections =
+                Connections::new((config.node, index), datagrams_out, metrics.clone())?;
+            socket.watch_connections(connections.descriptor());
             let shard = Shard {
                 index,
                 socket,
                 beside: Vec::new(),
+                connections,
                 orders: orders_out,
                 events: events.clone(),
                 sessions: HashMap::new(),
@@ -289,6 +309,7 @@ impl Shards {
             shards.threads.push(thread);
             shards.handles.push(ShardHandle {
                 orders,
+                datagrams,
                 waker,
                 index,
                 address,
@@ -334,11 +355,12 @@ impl Shards {
 struct Shard {
     index: usize,
     socket: Socket,
-    /// Those of addresses that move.
+    /// Those of the host's further addresses, and of addresses that move.
     beside: Vec<Socket>,
+    connections: Connections,
     orders: mpsc::Receiver<Order>,
     events: mpsc::Sender<ShardEvent>,
-    sessions: HashMap<SessionKey, Inbox>,
+    sessions: HashMap<SessionKey, (ParticipantSid, Inbox)>,
     config: EngineConfig,
     metrics: Arc<Metrics>,
     /// When the oldest datagram now in the queue was put there.
@@ -348,72 +370,7 @@ struct Shard {
     /// When the present turn began.
     turned: Instant,
     /// Where the datagram came from that the engine has in hand.
-    handling: Option<SocketAddr>,
-}
-
-/// The node's lease has ended: others may serve whom this shard served.
-struct Lapsed {
-    /// Since when, or when a turn was late last.
-    since: Instant,
-    /// The process was stopped, or had to wait for the processor.
-    was_stopped: bool,
-    /// What had come while it was stopped has not all been read.
-    has_backlog: bool,
-    heard: HashMap<SocketAddr, Instant>,
-}
-
-impl Lapsed {
-    fn new(now: Instant) -> Self {
-        Self {
-            since: now,
-            was_stopped: false,
-            has_backlog: false,
-            heard: HashMap::new(),
-        }
-    }
-
-    /// A turn begins, `late` by so much. If that is long, what waits in the sockets came meanwhile.
-    fn turn(&mut self, now: Instant, late: Duration) {
-        if late <= STOPPED {
-            return;
-        }
-        if !self.was_stopped {
-            info!(
-                late_ms = late.as_millis() as u64,
-                "this process was stopped: serving only whom it still hears"
-            );
-        }
-        self.was_stopped = true;
-        self.has_backlog = true;
-        self.since = now;
-        self.heard.clear();
-    }
-
-    /// There was nothing left to read.
-    fn drained(&mut self) {
-        self.has_backlog = false;
-    }
-
-    fn hear(&mut self, now: Instant, from: SocketAddr) {
-        let is_new = !self.has_backlog && now.saturating_duration_since(self.since) > WAKING;
-        if is_new && (self.heard.len() < HEARD_ADDRESSES_MAX || self.heard.contains_key(&from)) {
-            self.heard.insert(from, now);
-        }
-    }
-
-    fn serves(&self, now: Instant, to: SocketAddr) -> bool {
-        if !self.was_stopped && now.saturating_duration_since(self.since) < LATE_MAX {
-            return true;
-        }
-        let heard = self.heard.get(&to);
-        heard.is_some_and(|at| now.saturating_duration_since(*at) <= HEARD_MAX)
-    }
-}
-
-/// How much later than it should be it is, when a turn begins: counted from when the one before looked at
-/// the clock, wherever the thread was stopped since. `wait` was asked for in between.
-fn lateness(turned: Instant, wait: Option<Duration>, now: Instant) -> Duration {
-    now.saturating_duration_since(turned + wait.unwrap_or_default())
+    handling: Option<Path>,
 }
 
 impl Shard {
@@ -448,7 +405,8 @@ impl Shard {
 
     /// Everybody who relied on the old engine hears that it is gone, and whose datagram was its end.
     fn restarted(&mut self, cause: Option<SessionKey>) {
-        for (session, inbox) in self.sessions.drain() {
+        self.connections.close_all();
+        for (session, (_, inbox)) in self.sessions.drain() {
             let is_cause = cause == Some(session);
             inbox.deliver(Message::EngineLost { is_cause });
         }
@@ -476,6 +434,7 @@ impl Shard {
             if engine.deadline().is_some_and(|deadline| deadline <= now) {
                 engine.handle_timeout(now);
             }
+            self.connections.handle_timeout(now, engine);
             self.flush_if_due(now, engine);
             self.give_events(engine);
         }
@@ -483,10 +442,14 @@ impl Shard {
 
     fn wait_time(&self, engine: &Engine) -> Option<Duration> {
         let gather = self.queued_since.map(|since| since + GATHER);
-        let wake = match (engine.deadline(), gather) {
-            (Some(deadline), Some(gather)) => Some(deadline.min(gather)),
-            (deadline, gather) => deadline.or(gather),
-        };
+        let wake = [
+            engine.deadline(),
+            gather,
+            self.connections.deadline(self.turned),
+        ]
+        .into_iter()
+        .flatten()
+        .min();
         wake.map(|wake| wake.saturating_duration_since(Instant::now()))
     }
 
@@ -501,9 +464,11 @@ impl Shard {
                         break;
                     }
                 }
-                Ok(Order::Attach(session, inbox)) => {
-                    self.sessions.insert(session, inbox);
+                Ok(Order::Attach(session, sid, inbox)) => {
+                    self.sessions.insert(session, (sid, inbox));
                 }
+                Ok(Order::Connection(connection)) => self.connections.add(now, connection),
+                Ok(Order::HasUfrag(ufrag, answer)) => _ = answer.send(engine.has_ufrag(&ufrag)),
                 Ok(Order::Detach(session)) => {
                     self.sessions.remove(&session);
                     for peer in session.peers() {
@@ -536,7 +501,12 @@ impl Shard {
                 #[cfg(test)]
                 Ok(Order::Panic) => panic!("as a test asked"),
                 Ok(Order::Inspect(answer)) => {
+                    let paths = engine.paths().filter_map(|(peer, path)| {
+                        let (sid, _) = self.sessions.get(&SessionKey::of(peer))?;
+                        Some((sid.clone(), path))
+                    });
                     let _ = answer.send(ShardView {
+                        paths: paths.collect(),
                         stats: engine.stats(now),
                     });
                 }
@@ -567,8 +537,16 @@ impl Shard {
     }
 
     fn take_datagrams(&mut self, now: Instant, engine: &mut Engine) -> io::Result<()> {
-        let mut taken = 0;
+        // A process that was stopped since its wait has more to read than that has seen.
+        let reads_all = self.lapsed.is_some();
+        if reads_all || self.socket.saw_connections() {
+            self.connections.poll();
+        }
+        let mut taken = self.take_from_connections(now, engine);
         for at in 0..self.beside.len() {
+            if !reads_all && !self.socket.saw_datagram(&self.beside, at) {
+                continue;
+            }
             match self.take_datagrams_at(now, engine, Some(at)) {
                 Ok(count) => taken += count,
                 Err(error) => tracing::debug!(%error, "a socket of an address that moves"),
@@ -581,6 +559,27 @@ impl Shard {
             lapsed.drained();
         }
         Ok(())
+    }
+
+    fn take_from_connections(&mut self, now: Instant, engine: &mut Engine) -> usize {
+        let mut taken = 0;
+        for _ in 0..self.connections.readable() {
+            self.connections.read_next(now, &mut |from, node, bytes| {
+                taken += 1;
+                self.handling = Some(from);
+                if let Some(lapsed) = &mut self.lapsed {
+                    lapsed.hear(now, from.remote());
+                }
+                match node {
+                    None => engine.handle_datagram(now, from, bytes),
+                    Some(node) => engine.handle_datagram_for(now, node, from, bytes),
+                }
+            });
+            self.handling = None;
+            self.send_if_nearly_full(engine);
+        }
+        self.metrics.datagrams_received.inc_by(taken as u64);
+        taken
     }
 
     fn take_datagrams_at(
@@ -598,10 +597,10 @@ impl Shard {
             };
             let local = socket.local();
             let count = socket.receive(|from, bytes| {
-                let from = via::mark(from, local);
+                let from = Path::new(from, PathKind::Udp(local));
                 *handling = Some(from);
                 if let Some(lapsed) = lapsed {
-                    lapsed.hear(now, from);
+                    lapsed.hear(now, from.remote());
                 }
                 engine.handle_datagram(now, from, bytes);
                 !engine.is_backed_up()
@@ -629,7 +628,7 @@ impl Shard {
                     passage,
                     descriptions,
                 } => {
-                    if let Some(inbox) = self.sessions.get(&SessionKey::of(peer)) {
+                    if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
                         let standing = Standing {
                             transport: snapshot,
                             passage,
@@ -645,7 +644,7 @@ impl Shard {
                     number,
                     share,
                 } => {
-                    let Some(inbox) = self.sessions.get(&SessionKey::of(peer)) else {
+                    let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) else {
                         continue;
                     };
                     let message = Message::Sent {
@@ -673,7 +672,7 @@ impl Shard {
         let Some((peer, event)) = peers::event(event) else {
             return;
         };
-        let Some(inbox) = self.sessions.get(&SessionKey::of(peer)) else {
+        let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) else {
             return;
         };
         inbox.deliver(Message::Media(event));
@@ -726,15 +725,20 @@ impl Shard {
             let stopped = now.saturating_duration_since(self.turned);
             self.check_lease(now, stopped);
             let lapsed = self.lapsed.as_ref();
-            let held_back = queue.retain(|to| lapsed.is_some_and(|lapsed| lapsed.serves(now, to)));
+            let held_back =
+                queue.retain(|to| lapsed.is_some_and(|lapsed| lapsed.serves(now, to.remote())));
             self.metrics.datagrams_fenced.inc_by(held_back as u64);
         }
-        for socket in std::iter::once(&mut self.socket).chain(&mut self.beside) {
-            let (lease, turned) = (&self.lease, self.turned);
-            let sent = socket.send_while(queue, &|| {
-                let now = Instant::now();
-                lease.holds(now) || !is_held && lateness(turned, None, now) <= STOPPED
-            });
+        let (lease, turned) = (&self.lease, self.turned);
+        let may_send = || {
+            let now = Instant::now();
+            lease.holds(now) || !is_held && lateness(turned, None, now) <= STOPPED
+        };
+        let sockets = std::iter::once(&mut self.socket).chain(&mut self.beside);
+        let by_udp = sockets.map(|socket| socket.send_while(queue, &may_send));
+        let by_connections =
+            std::iter::once_with(|| self.connections.send_while(now, queue, &may_send));
+        for sent in by_udp.chain(by_connections) {
             self.metrics.datagrams_sent.inc_by(sent.sent as u64);
             self.metrics.send_calls.inc_by(sent.calls as u64);
             if sent.dropped > 0 {

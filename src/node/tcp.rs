@@ -24,12 +24,13 @@ use tracing::{debug, info, warn};
 use crate::config::NodeLimits;
 use crate::memory::Budget;
 use crate::telemetry::Metrics;
+use crate::udp::canonical;
 
 pub mod places;
 pub mod stream;
 
 use places::{Bounds, Places, Refusal};
-use stream::{Caller, Patience, Stream};
+use stream::{Activity, Caller, Patience, Stream};
 
 /// How long accepting pauses after the system refused it, for example without free handles.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -232,7 +233,13 @@ impl Port {
                     // Signal messages are small and wait for nothing.
                     let _ = socket.set_nodelay(true);
                     let (patience, memory) = (self.patience, self.memory.share());
-                    return Stream::new(socket, place, patience, memory, self.metrics.clone());
+                    return Stream::new(
+                        socket,
+                        Activity::new(place, canonical(from)),
+                        patience,
+                        memory,
+                        self.metrics.clone(),
+                    );
                 }
                 Err(refusal) => self.refuse(socket, refusal),
             }

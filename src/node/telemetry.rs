@@ -172,6 +172,14 @@ pub struct Metrics {
     pub connections_refused: Counters,
     /// Connections closed because their client did nothing, by reason.
     pub connections_closed: Counters,
+    /// Peer connections that are up, by the kind of their path.
+    pub paths: Gauges,
+    /// TURN allocations.
+    pub turn_allocations: IntGauge,
+    /// TURN messages that were refused, by reason.
+    pub turn_refused: Counters,
+    /// Packets dropped for TCP clients that read too slowly.
+    pub congestion_drops: Counters,
     /// Times the system would not accept a connection.
     pub accept_errors: IntCounter,
     /// HTTP requests whose body was given up, by reason.
@@ -303,6 +311,10 @@ impl Metrics {
                 "TCP connections refused because all places were taken",
                 &["port", "limit"],
             )?,
+paths: make.gauges("flotilla_paths", "Peer connections that are up, by the kind of their path", &["kind"])?,
+turn_allocations: make.gauge("flotilla_turn_allocations", "TURN allocations")?,
+turn_refused: make.counters("flotilla_turn_refused_total", "TURN messages that were refused", &["reason"])?,
+congestion_drops: make.counters("flotilla_congestion_dropped_packets_total", "Packets dropped for TCP clients that read too slowly", &["kind"])?,
             connections_closed: make.counters(
                 "flotilla_connections_closed_total",
                 "TCP connections closed because their client sent or read nothing, or too much",

@@ -17,14 +17,14 @@ mod tests;
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use flotilla_media::path::{Local, PathKind};
 use flotilla_media::transmit::TransmitQueue;
-use flotilla_media::via;
 use socket2::{Domain, Protocol, Socket as RawSocket, Type};
 
 /// Largest datagram taken one by one; media and its transport stay below the path's 1,500 bytes.
@@ -36,6 +36,7 @@ const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// How long to wait for room in the kernel's buffer before a datagram is dropped. More delays what
 /// comes in, less loses packets of key frames.
 const ROOM_WAIT: Duration = Duration::from_millis(1);
+const CONNECTIONS_LINE: usize = 2;
 
 /// How much the kernel may be asked to do in one call.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -51,11 +52,13 @@ pub enum Offload {
 /// The socket and its wake-up line.
 pub struct Socket {
     socket: UdpSocket,
-    /// Number of its address among the shard's own; see [`via`].
-    local: via::Local,
+    /// Number of its address among the shard's own.
+    local: Local,
     wake: UnixStream,
     waker: Waker,
     io: Io,
+    /// What [`Self::wait`] polls: the wake-up line, this socket, the connections, the sockets beside it.
+    lines: Vec<libc::pollfd>,
 }
 
 /// How datagrams are moved.
@@ -121,7 +124,7 @@ impl Socket {
     ///
     /// # Errors
     /// The system's.
-    pub fn bind_beside(address: SocketAddr, local: via::Local) -> io::Result<Self> {
+    pub fn bind_beside(address: SocketAddr, local: Local) -> io::Result<Self> {
         let raw = raw_socket(address)?;
         raw.set_reuse_address(true)?;
         raw.bind(&address.into())?;
@@ -151,6 +154,9 @@ impl Socket {
             pending: Arc::new(AtomicBool::new(false)),
         };
         let socket = Self {
+            lines: [wake.as_raw_fd(), socket.as_raw_fd(), -1]
+                .map(readable)
+                .into(),
             io: Io::new(&socket, address, most),
             socket,
             local: 0,
@@ -172,7 +178,7 @@ impl Socket {
 
     /// Number of its address among the shard's own; 0: the main socket.
     #[must_use]
-    pub const fn local(&self) -> via::Local {
+    pub const fn local(&self) -> Local {
         self.local
     }
 
@@ -197,23 +203,11 @@ impl Socket {
         } else {
             timeout
         };
-        let line = |fd| libc::pollfd {
-            fd,
-            events: libc::POLLIN,
-            revents: 0,
-        };
-        let own = [self.wake.as_raw_fd(), self.socket.as_raw_fd()].map(line);
-        let is_woken = if beside.is_empty() {
-            let mut lines = own;
-            wait_for(&mut lines, timeout)?;
-            lines[0].revents != 0
-        } else {
-            let others = beside.iter().map(|socket| line(socket.socket.as_raw_fd()));
-            let mut lines: Vec<_> = own.into_iter().chain(others).collect();
-            wait_for(&mut lines, timeout)?;
-            lines[0].revents != 0
-        };
-        if is_woken {
+        self.lines.truncate(CONNECTIONS_LINE + 1);
+        self.lines
+            .extend(beside.iter().map(|one| readable(one.socket.as_raw_fd())));
+        wait_for(&mut self.lines, timeout)?;
+        if self.lines[0].revents != 0 {
             let mut drained = [0; 64];
             while matches!(self.wake.read(&mut drained), Ok(count) if count == drained.len()) {}
             // Lowered after the line is empty, or a wake-up in between would be read here and leave
@@ -221,6 +215,24 @@ impl Socket {
             self.waker.pending.swap(false, Ordering::AcqRel);
         }
         Ok(())
+    }
+
+    /// Lets the poll of the shard's connections end [`Self::wait`] too.
+    pub fn watch_connections(&mut self, poll: RawFd) {
+        self.lines[CONNECTIONS_LINE].fd = poll;
+    }
+
+    /// Whether the last wait saw an event of a connection.
+    #[must_use]
+    pub fn saw_connections(&self) -> bool {
+        self.lines[CONNECTIONS_LINE].revents != 0
+    }
+
+    /// Whether the last wait saw a datagram at this one of the sockets beside it.
+    #[must_use]
+    pub fn saw_datagram(&self, beside: &[Self], at: usize) -> bool {
+        let line = self.lines.get(CONNECTIONS_LINE + 1 + at);
+        line.is_some_and(|line| line.revents != 0) || beside[at].has_more()
     }
 
     fn has_more(&self) -> bool {
@@ -261,6 +273,14 @@ impl Socket {
     /// As [`Self::send`], as long as `may` allows: asked right before each call into the kernel, since the
     /// process may have been stopped anywhere before. What it forbids counts as dropped.
     pub fn send_while(&mut self, queue: &TransmitQueue, may: &dyn Fn() -> bool) -> Sent {
+        let own = PathKind::Udp(self.local);
+        if !queue
+            .datagrams()
+            .iter()
+            .any(|datagram| datagram.to.kind == own)
+        {
+            return Sent::default();
+        }
         #[cfg(target_os = "linux")]
         if let Io::Batched { sender, .. } = &mut self.io {
             return sender.send(&self.socket, self.local, queue, may);
@@ -321,7 +341,16 @@ fn receive_single(
     Ok(count)
 }
 
-fn raw_socket(address: SocketAddr) -> io::Result<RawSocket> {
+const fn readable(fd: RawFd) -> libc::pollfd {
+    libc::pollfd {
+        fd,
+        events: libc::POLLIN,
+        revents: 0,
+    }
+}
+
+/// A non-blocking socket with the options of a shard's, not bound yet.
+pub(crate) fn raw_socket(address: SocketAddr) -> io::Result<RawSocket> {
     let raw = RawSocket::new(
         Domain::for_address(address),
         Type::DGRAM,
@@ -341,15 +370,15 @@ fn raw_socket(address: SocketAddr) -> io::Result<RawSocket> {
 
 fn send_single(
     socket: &UdpSocket,
-    local: via::Local,
+    local: Local,
     queue: &TransmitQueue,
     may: &dyn Fn() -> bool,
 ) -> Sent {
     let mut report = Sent::default();
     let is_ipv6 = socket.local_addr().is_ok_and(|address| address.is_ipv6());
     let datagrams = queue.datagrams().iter();
-    for datagram in datagrams.filter(|datagram| via::local(datagram.to) == local) {
-        let to = via::plain(datagram.to);
+    for datagram in datagrams.filter(|datagram| datagram.to.kind == PathKind::Udp(local)) {
+        let to = datagram.to.remote();
         let to = if is_ipv6 { mapped(to) } else { to };
         let mut waited = false;
         loop {
@@ -386,7 +415,7 @@ fn is_of_a_send(error: &io::Error) -> bool {
 }
 
 /// An IPv4 address as such, also where an IPv6 socket shows it mapped.
-fn canonical(address: SocketAddr) -> SocketAddr {
+pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(v6) if v6.ip().to_ipv4_mapped().is_some() => {
             SocketAddr::new(address.ip().to_canonical(), address.port())

@@ -5,6 +5,7 @@ use std::time::Duration;
 use flotilla_model::id::NodeId;
 use flotilla_model::room::RoomOptions;
 
+use crate::ice_servers::IceServer;
 use crate::token::Keys;
 
 /// LiveKit's server version whose wire behaviour we keep. Clients switch features on it, so it is
@@ -101,6 +102,8 @@ pub struct SessionConfig {
     pub debug_info: String,
     /// API keys; the first one signs refreshed tokens.
     pub keys: Keys,
+    /// TURN servers that clients are told.
+    pub ice_servers: Vec<IceServer>,
     /// Sizes and counts.
     pub limits: SessionLimits,
     /// How often clients ping. When it falls, dead nodes are noticed sooner.
@@ -150,6 +153,7 @@ impl SessionConfig {
             server_version: COMPATIBLE_VERSION.to_owned(),
             debug_info: String::new(),
             keys,
+            ice_servers: Vec::new(),
             limits: SessionLimits::default(),
             ping_interval: Duration::from_secs(5),
             ping_timeout: Duration::from_secs(15),

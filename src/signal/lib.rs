@@ -15,6 +15,7 @@ pub mod config;
 pub mod connect;
 pub mod convert;
 pub mod data;
+pub mod ice_servers;
 pub mod id_source;
 mod json;
 pub mod media;

@@ -276,9 +276,14 @@ async fn connection(options: &Options, handler: Handler) -> Result<Arc<dyn PeerC
         .with_setting_engine(settings)
         .with_handler(Arc::new(handler))
         .with_udp_addrs(vec![options.bind.clone()]);
-    if let Some(streams) = streams {
+    let tunnel = options.tunnel.clone();
+    if streams.is_some() || tunnel.is_some() {
         let inner = default_runtime().context("the crate is built with tokio")?;
-        builder = builder.with_runtime(Arc::new(Tapped { inner, streams }));
+        builder = builder.with_runtime(Arc::new(Tapped {
+            inner,
+            streams,
+            tunnel,
+        }));
     }
     Ok(Arc::new(builder.build().await?))
 }

@@ -32,6 +32,8 @@ use webrtc::runtime::{
     Transmit,
 };
 
+use crate::tunnel::Tunnel;
+
 /// One packet of so many is decrypted; the others are counted alone.
 const SAMPLE: u64 = 64;
 /// The first packets of a stream are all decrypted: they open the track.
@@ -206,11 +208,12 @@ impl Streams {
     }
 }
 
-/// A runtime whose sockets count; in all else the one it wraps.
+/// A runtime whose sockets count or tunnel; in all else the one it wraps.
 #[derive(Debug)]
 pub(super) struct Tapped {
     pub(super) inner: Arc<dyn Runtime>,
-    pub(super) streams: Arc<Streams>,
+    pub(super) streams: Option<Arc<Streams>>,
+    pub(super) tunnel: Option<Tunnel>,
 }
 
 type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -221,10 +224,14 @@ impl Runtime for Tapped {
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(Socket {
-            inner: self.inner.wrap_udp_socket(socket)?,
-            streams: self.streams.clone(),
-        }))
+        let inner = match self.tunnel.clone() {
+            Some(tunnel) => tunnel.socket(socket.local_addr()?),
+            None => self.inner.wrap_udp_socket(socket)?,
+        };
+        Ok(match self.streams.clone() {
+            Some(streams) => Arc::new(Socket { inner, streams }),
+            None => inner,
+        })
     }
 
     fn wrap_tcp_listener(

@@ -48,7 +48,7 @@ fn api(cluster: &Cluster, node: usize, method: &str, mut body: Value) -> Result<
     call(&cluster.nodes[node - 1].url, method, ROOM, &body)
 }
 
-fn refused<T>(result: Result<T>, text: &str) -> Result<()> {
+pub(crate) fn refused<T>(result: Result<T>, text: &str) -> Result<()> {
     let Err(error) = result else {
         bail!("not refused with: {text}")
     };
@@ -69,7 +69,10 @@ async fn told(responses: &mut Responses, what: &str, is_it: impl Fn(&Told) -> bo
         .with_context(|| format!("not told: {what}"))?
 }
 
-async fn dismissed(responses: &mut Responses, reason: proto::DisconnectReason) -> Result<()> {
+pub(crate) async fn dismissed(
+    responses: &mut Responses,
+    reason: proto::DisconnectReason,
+) -> Result<()> {
     told(
         responses,
         reason.as_str_name(),
@@ -79,7 +82,7 @@ async fn dismissed(responses: &mut Responses, reason: proto::DisconnectReason) -
 }
 
 /// Sends packets that end in `mark` until the listener has one. Returns its track's sid.
-async fn hears(listener: &mut Client, sender: &Sender, mark: u8) -> Result<String> {
+pub(crate) async fn hears(listener: &mut Client, sender: &Sender, mark: u8) -> Result<String> {
     for count in 0..1500 {
         sender
             .write(count * 960, false, vec![0xf8, mark].into())

@@ -33,6 +33,7 @@ fn candidate_ports(sdp: &str) -> Vec<u16> {
         .lines()
         .filter_map(|line| line.strip_prefix("a=candidate:"));
     candidates
+        .filter(|candidate| candidate.contains(" udp "))
         .filter_map(|candidate| candidate.split(' ').nth(5)?.parse().ok())
         .collect()
 }

@@ -35,6 +35,8 @@ mod requests;
 mod session;
 #[path = "targets/store.rs"]
 mod store;
+#[path = "targets/turn.rs"]
+mod turn;
 
 /// A target: name and function.
 pub(crate) type Target = (&'static str, fn(&[u8]));
@@ -61,6 +63,7 @@ pub(crate) const TARGETS: &[Target] = &[
     ("engine", engine_play::run),
     ("relay_message", relay::plain),
     ("relay_packet", relay::sealed),
+    ("turn", turn::run),
     ("store", store::run),
     ("raft_wire", flotilla_raft::check_wire),
     ("configuration", node::configuration),

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
@@ -16,12 +16,15 @@ use crate::Arguments;
 use crate::idle;
 use crate::measure::{MORE_TRACKS, Report};
 use crate::network::{End, Network, SERVER_ADDRESS, SERVER_CORE};
-use crate::scene::Scene;
+use crate::scene::{Access, Scene};
 use crate::sealing::Sealing;
 use crate::table::{Cost, Figure, Table};
 
 const PORT: u16 = 7880;
 const UDP_PORT: u16 = 7882;
+pub(crate) const TCP_PORT: u16 = 7881;
+pub(crate) const TLS_PORT: u16 = 443;
+pub(crate) const DOMAIN: &str = "turn.flotilla.test";
 /// This build.
 pub(crate) const OURS: &str = "flotilla";
 /// The build it is compared with.
@@ -71,6 +74,8 @@ struct Kind {
     name: &'static str,
     binary: PathBuf,
     arguments: Vec<String>,
+    /// The folder of its certificate.
+    certificate: PathBuf,
 }
 
 /// Runs every figure and prints the table.
@@ -79,12 +84,14 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         fs::metadata("/proc/self/ns/net").is_ok() && is_root(),
         "bench-forward needs root and network namespaces"
     );
-    let kinds = kinds(arguments)?;
+    let folder = tempfile::tempdir()?;
     let mut table = Table::default();
     println!("{}", Figure::HEAD);
     for scene in &arguments.scenes {
+        let kinds = kinds(arguments, scene.access(), folder.path())?;
         measure(arguments, &kinds, *scene, &mut table)?;
     }
+    let kinds = kinds(arguments, Access::Udp, folder.path())?;
     let builds = kinds.iter().filter(|kind| kind.name != LIVEKIT);
     let builds: Vec<_> = builds.map(|kind| (kind.name, &*kind.binary)).collect();
     if arguments.idle > 0 {
@@ -94,23 +101,39 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn kinds(arguments: &Arguments) -> Result<Vec<Kind>> {
-    let config = json!({
+fn kinds(arguments: &Arguments, access: Access, folder: &Path) -> Result<Vec<Kind>> {
+    let mut config = json!({
         "port": PORT,
         "bind_addresses": [SERVER_ADDRESS],
         "keys": { KEY: SECRET },
         "logging": { "level": "info" },
-        "rtc": { "udp_port": UDP_PORT, "node_ip": SERVER_ADDRESS },
+        "rtc": { "udp_port": UDP_PORT, "tcp_port": TCP_PORT, "node_ip": SERVER_ADDRESS },
     });
+    if access == Access::Tls {
+        config["turn"] = json!({
+            "enabled": true,
+            "domain": DOMAIN,
+            "tls_port": TLS_PORT,
+            "allow_restricted_peer_cidrs": ["10.0.0.0/8"],
+        });
+        merge(
+            &mut config["turn"],
+            testkit::tls::issue(folder, &format!("DNS:{DOMAIN}"))?,
+        );
+    }
     let body = config.to_string();
     let own = ["dev", "--bind", SERVER_ADDRESS, "--config-body", &body];
     let flotilla = |name, binary| Kind {
         name,
         binary,
+        certificate: folder.to_owned(),
         arguments: own.map(str::to_owned).into(),
     };
     let mut kinds = vec![flotilla(OURS, testkit::cluster::binary()?)];
-    if let Some(binary) = &arguments.against {
+    // The other build may be one without TCP.
+    if let Some(binary) = &arguments.against
+        && access == Access::Udp
+    {
         kinds.push(flotilla(BEFORE, binary.clone()));
     }
     if let Some(binary) = &arguments.livekit {
@@ -123,6 +146,7 @@ fn kinds(arguments: &Arguments) -> Result<Vec<Kind>> {
         kinds.push(Kind {
             name: LIVEKIT,
             binary: binary.clone(),
+            certificate: folder.to_owned(),
             arguments: vec!["--config-body".to_owned(), config.to_string()],
         });
     }
@@ -173,7 +197,7 @@ fn measure(arguments: &Arguments, kinds: &[Kind], scene: Scene, table: &mut Tabl
         }
     }
     for mut side in sides {
-        if matches!(scene, Scene::Video(_)) && side.name != LIVEKIT {
+        if matches!(scene, Scene::Video(_, Access::Udp)) && side.name != LIVEKIT {
             let bytes = side.add_tracks(scene)?;
             table.add_memory("a further subscription", scene, side.name, bytes);
         }
@@ -202,6 +226,8 @@ impl Side {
         }
         let mut client = client
             .args(["--client", &format!("http://{SERVER_ADDRESS}:{PORT}")])
+            .arg("--certificate")
+            .arg(&kind.certificate)
             .args(["--scenes", &scene.to_string()])
             .args(["--rate", &arguments.rate.to_string()])
             .args(["--seconds", &arguments.seconds.to_string()])

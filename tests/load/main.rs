@@ -28,8 +28,12 @@ use scene::Scene;
 /// What to measure.
 #[derive(Parser)]
 struct Arguments {
-    /// What is published to how many.
-    #[arg(long, value_delimiter = ',', default_value = "video:250,audio:500")]
+    /// What is published to how many. `tcp` and `tls` are video over ICE-TCP and over TURN with TLS.
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "video:250,audio:500,tcp:250,tls:250"
+    )]
     scenes: Vec<Scene>,
     /// Video packets delivered per second, all subscribers together.
     #[arg(long, default_value_t = 40_000)]
@@ -67,6 +71,9 @@ struct Arguments {
     /// Used by the program itself: run the clients in this process.
     #[arg(long, hide = true)]
     client: Option<String>,
+    /// Used by the program itself: the folder of the server's certificate.
+    #[arg(long, hide = true)]
+    certificate: Option<PathBuf>,
     /// Used by the program itself: time sealed packets until the input ends.
     #[arg(long, hide = true)]
     sealing: bool,

@@ -6,16 +6,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
+use flotilla_media::framing::Framing;
 use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use testkit::client::{Client, Options, Sender, Tap};
 use testkit::token;
+use testkit::tunnel::Tunnel;
 use tokio::time::MissedTickBehavior;
 
 use crate::Arguments;
-use crate::network::CLIENT_ADDRESS;
-use crate::scene::Scene;
+use crate::lab::{DOMAIN, TCP_PORT, TLS_PORT};
+use crate::network::{CLIENT_ADDRESS, SERVER_ADDRESS};
+use crate::scene::{Access, Scene};
 
 /// Joins under way at once.
 const JOINS: usize = 8;
@@ -69,6 +72,7 @@ struct Load {
     url: String,
     is_bare: bool,
     tap: Arc<Tap>,
+    tunnel: Option<Tunnel>,
 }
 
 fn options(load: &Load, identity: &str, publishes: bool) -> Options {
@@ -79,8 +83,25 @@ fn options(load: &Load, identity: &str, publishes: bool) -> Options {
     options.feedback = !load.is_bare;
     options.publishes = publishes;
     options.tap = Some(load.tap.clone());
+    options.tunnel = load.tunnel.clone().filter(|_| !publishes);
     options.timeout = Duration::from_secs(60);
     options
+}
+
+fn tunnel(access: Access, arguments: &Arguments) -> Result<Option<Tunnel>> {
+    let server: std::net::IpAddr = SERVER_ADDRESS.parse()?;
+    Ok(match access {
+        Access::Udp => None,
+        Access::Tcp => Some(Tunnel::new((server, TCP_PORT).into(), Framing::Ice)),
+        Access::Tls => {
+            let folder = arguments.certificate.as_ref().context("--certificate")?;
+            let tls = Some((testkit::tls::client(folder)?, DOMAIN.to_owned()));
+            Some(Tunnel {
+                tls,
+                ..Tunnel::new((server, TLS_PORT).into(), Framing::Turn)
+            })
+        }
+    })
 }
 
 async fn run(url: &str, arguments: &Arguments) -> Result<()> {
@@ -91,6 +112,7 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
         url: url.to_owned(),
         is_bare: arguments.bare,
         tap: Arc::default(),
+        tunnel: tunnel(scene.access(), arguments)?,
     };
     let tap = &load.tap;
     let publisher = Client::connect(options(&load, "publisher", true)).await?;
@@ -232,7 +254,7 @@ async fn publish(
         let picture = (frame & 0x7fff) as u16;
         for part in 0..burst {
             let mut payload = vec![0_u8; scene.payload_len()];
-            if matches!(scene, Scene::Video(_)) {
+            if matches!(scene, Scene::Video(..)) {
                 describe_vp8(&mut payload, picture, part == 0);
             }
             let end = payload.len() - 8;

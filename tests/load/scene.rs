@@ -18,35 +18,52 @@ const VIDEO_BURST: usize = 5;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Scene {
     /// Frames of several large packets.
-    Video(usize),
+    Video(usize, Access),
     /// Small packets, each alone.
     Audio(usize),
 }
 
+/// How subscribers reach the server. The publisher always has UDP.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Access {
+    Udp,
+    /// ICE over TCP.
+    Tcp,
+    /// TURN over TLS.
+    Tls,
+}
+
 impl Scene {
+    pub(crate) const fn access(self) -> Access {
+        match self {
+            Self::Video(_, access) => access,
+            Self::Audio(_) => Access::Udp,
+        }
+    }
+
     pub(crate) const fn subscribers(self) -> usize {
         match self {
-            Self::Video(count) | Self::Audio(count) => count,
+            Self::Video(count, _) | Self::Audio(count) => count,
         }
     }
 
     pub(crate) const fn mime(self) -> &'static str {
         match self {
-            Self::Video(_) => "video/VP8",
+            Self::Video(..) => "video/VP8",
             Self::Audio(_) => "audio/opus",
         }
     }
 
     pub(crate) const fn payload_len(self) -> usize {
         match self {
-            Self::Video(_) => VIDEO_PAYLOAD,
+            Self::Video(..) => VIDEO_PAYLOAD,
             Self::Audio(_) => AUDIO_PAYLOAD,
         }
     }
 
     pub(crate) const fn burst(self) -> usize {
         match self {
-            Self::Video(_) => VIDEO_BURST,
+            Self::Video(..) => VIDEO_BURST,
             Self::Audio(_) => 1,
         }
     }
@@ -54,7 +71,7 @@ impl Scene {
     /// Packets that the publisher sends per second, if subscribers are to get `rate` video packets together.
     pub(crate) fn published_rate(self, rate: usize) -> f64 {
         match self {
-            Self::Video(count) => rate as f64 / count as f64,
+            Self::Video(count, _) => rate as f64 / count as f64,
             Self::Audio(_) => AUDIO_RATE,
         }
     }
@@ -62,7 +79,7 @@ impl Scene {
     /// Ticks of the RTP clock per second.
     pub(crate) const fn clock_rate(self) -> f64 {
         match self {
-            Self::Video(_) => 90_000.0,
+            Self::Video(..) => 90_000.0,
             Self::Audio(_) => 48_000.0,
         }
     }
@@ -71,7 +88,9 @@ impl Scene {
 impl fmt::Display for Scene {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (what, count) = match self {
-            Self::Video(count) => ("video", count),
+            Self::Video(count, Access::Udp) => ("video", count),
+            Self::Video(count, Access::Tcp) => ("tcp", count),
+            Self::Video(count, Access::Tls) => ("tls", count),
             Self::Audio(count) => ("audio", count),
         };
         f.pad(&format!("{what}:{count}"))
@@ -85,9 +104,11 @@ impl FromStr for Scene {
         let (what, count) = text.split_once(':').context("video:250 or audio:500")?;
         let count = count.parse().context("a number of subscribers")?;
         match what {
-            "video" => Ok(Self::Video(count)),
+            "video" => Ok(Self::Video(count, Access::Udp)),
+            "tcp" => Ok(Self::Video(count, Access::Tcp)),
+            "tls" => Ok(Self::Video(count, Access::Tls)),
             "audio" => Ok(Self::Audio(count)),
-            other => bail!("{other} is neither video nor audio"),
+            other => bail!("{other} is not video, tcp, tls or audio"),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::lab::OURS;
 use crate::measure::Report;
-use crate::scene::Scene;
+use crate::scene::{Access, Scene};
 
 /// Less than this share of the intended packets: the clients did not keep up, and the server was
 /// asked for less than the table says.
@@ -189,7 +189,9 @@ impl Table {
     pub(crate) fn add_figure(&mut self, figure: &Figure) {
         let count = figure.scene.subscribers();
         let what = match figure.scene {
-            Scene::Video(_) => "packets per core-second",
+            Scene::Video(_, Access::Udp) => "packets per core-second",
+            Scene::Video(_, Access::Tcp) => "packets per core-second over TCP",
+            Scene::Video(_, Access::Tls) => "packets per core-second over TURN and TLS",
             Scene::Audio(_) => "lone packets per core-second",
         };
         let value = Value {
@@ -322,7 +324,7 @@ mod tests {
             cpu: Duration::from_millis(cpu_ms),
             sealing_ns,
         };
-        Figure::new(server, Scene::Video(50), 50_000, &report, cost)
+        Figure::new(server, Scene::Video(50, Access::Udp), 50_000, &report, cost)
     }
 
     #[test]

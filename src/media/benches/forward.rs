@@ -46,7 +46,7 @@ impl Wire for Sealing {
             return;
         };
         self.sent += 1;
-        self.queue.push_with(*to, |buffer| {
+        self.queue.push_with((*to).into(), |buffer| {
             let room = buffer.len() - RTP_OVERHEAD_MAX;
             let len = write(&mut buffer[..room]);
             match sender {

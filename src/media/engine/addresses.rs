@@ -5,13 +5,13 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
-use std::net::SocketAddr;
 
 use crate::command::PeerId;
+use crate::path::Path;
 
 /// The table.
 pub(super) struct Addresses {
-    map: HashMap<SocketAddr, PeerId, Secret>,
+    map: HashMap<Path, PeerId, Secret>,
 }
 
 impl Addresses {
@@ -21,17 +21,17 @@ impl Addresses {
         }
     }
 
-    pub(super) fn get(&self, address: SocketAddr) -> Option<PeerId> {
+    pub(super) fn get(&self, address: Path) -> Option<PeerId> {
         self.map.get(&address).copied()
     }
 
     /// Gives an address to a peer, whoever had it.
-    pub(super) fn insert(&mut self, address: SocketAddr, peer: PeerId) {
+    pub(super) fn insert(&mut self, address: Path, peer: PeerId) {
         self.map.insert(address, peer);
     }
 
     /// Takes an address from a peer, if it is still its own.
-    pub(super) fn remove(&mut self, address: SocketAddr, peer: PeerId) {
+    pub(super) fn remove(&mut self, address: Path, peer: PeerId) {
         if self.get(address) == Some(peer) {
             self.map.remove(&address);
         }
@@ -110,7 +110,12 @@ mod tests {
     #[test]
     fn ports_of_one_host_spread() {
         let secret = Secret(0x1234_5678_9abc_def1);
-        let hash = |port: u16| secret.hash_one(SocketAddr::from(([192, 0, 2, 7], port)));
+        let hash = |port: u16| {
+            secret.hash_one(Path::from(std::net::SocketAddr::from((
+                [192, 0, 2, 7],
+                port,
+            ))))
+        };
         let low: std::collections::BTreeSet<u64> = (0..256).map(|p| hash(p) & 0xff).collect();
         let high: std::collections::BTreeSet<u64> = (0..256).map(|p| hash(p) >> 57).collect();
         assert!(low.len() > 120, "{}", low.len());
@@ -120,7 +125,7 @@ mod tests {
     #[test]
     fn only_the_owner_gives_an_address_up() {
         let mut table = Addresses::new(7);
-        let address = SocketAddr::from(([192, 0, 2, 7], 5));
+        let address = Path::from(std::net::SocketAddr::from(([192, 0, 2, 7], 5)));
         table.insert(address, PeerId(1));
         table.insert(address, PeerId(2));
         table.remove(address, PeerId(1));

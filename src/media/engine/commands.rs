@@ -103,6 +103,7 @@ impl Engine {
             }
             Command::SetDetour { node, via } => self.router.set_detour(now, node, via),
             Command::RemoveLink { node } => self.router.remove_link(now, node),
+            Command::NodeLost { node } => self.lose_lender(node),
             Command::RelayTo { track, node } => self.router.relay_to(now, &track, node),
             Command::StopRelayTo { track, node } => self.router.stop_relay_to(now, &track, node),
             Command::RelayFrom { track, node, epoch } => {

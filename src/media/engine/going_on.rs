@@ -15,7 +15,6 @@ use super::peer::{Peer, Plan};
 use crate::command::{Continuation, PeerId, PeerRole};
 use crate::event::Event;
 use crate::peer::sdp::Parsed;
-use crate::via;
 
 impl Engine {
     /// Goes on with another node's connection. One that cannot be waits for its client to resume.
@@ -33,11 +32,11 @@ impl Engine {
         }
         if let Some(lender) = lender {
             let own = from.passage.local();
-            let Some(number) = self.loans.number(lender, own) else {
+            let Some(kind) = own.and_then(|own| self.loans.borrowed_kind(lender, own)) else {
                 tracing::warn!(peer = id.0, "too many nodes lend paths");
                 return;
             };
-            from.passage = from.passage.heard_by(number);
+            from.passage.kind = kind;
         }
         let parts = (&from.transport, &from.passage);
         let peer = Peer::go_on(
@@ -58,7 +57,7 @@ impl Engine {
         for ufrag in peer.transport.ufrags() {
             self.ufrags.insert(ufrag.to_owned(), id);
         }
-        let client = via::mark(from.passage.client, from.passage.local);
+        let client = from.passage.path();
         peer.add_address(id, client, &mut self.addresses);
         if lender.is_some() {
             self.loans.borrow(id, client);

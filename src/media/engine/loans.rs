@@ -10,9 +10,9 @@
 //! ```
 //!
 //! The former home no longer has the connection's keys in use: it passes on what it cannot read. The
-//! borrower sees the client at a marked address ([`via::borrowed`]), so that ICE, the tables and the
-//! packet path know no loans; what it queues for such an address is wrapped when the shell asks for it.
-//! A loan is not lent on.
+//! borrower sees the client on a [`PathKind::Borrowed`] path, so that ICE, the tables and the
+//! packet path know no loans; what it queues for such a path is wrapped when the shell asks for it.
+//! A loan is not lent on. A TURN allocation whose peer is another node is lent to that node in the same way.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,11 +24,12 @@ use super::Engine;
 use super::wire::PeerWire;
 use crate::command::{Continuation, PeerId};
 use crate::discard::Discard;
+use crate::event::Event;
 use crate::index::IdMap;
-use crate::peer::demux::{Class, classify};
+use crate::path::{Local, Path, PathKind};
+use crate::peer::demux::classify;
 use crate::relay::loan::{OnLoan, Way};
 use crate::transmit::DATAGRAM_LEN_MAX;
-use crate::via;
 
 /// Longest loan: as long as a client may take to come for its session, and to restart ICE.
 const LENT_MAX: Duration = Duration::from_secs(15);
@@ -40,15 +41,16 @@ const LENDERS_MAX: usize = 255;
 /// Both sides of an engine's loans.
 #[derive(Default)]
 pub(super) struct Loans {
-    /// Paths of former clients, by address as heard here.
-    lent: HashMap<SocketAddr, Lent>,
+    /// Paths of former clients, by the name that they have between nodes.
+    lent: HashMap<(SocketAddr, u8), Lent>,
     /// Nodes that paths are or were borrowed from, by slot.
     lenders: Vec<NodeId>,
     /// Connections on borrowed paths.
-    borrowed: IdMap<PeerId, SocketAddr>,
+    borrowed: IdMap<PeerId, Path>,
 }
 
 struct Lent {
+    path: Path,
     to: NodeId,
     until: Instant,
 }
@@ -59,42 +61,58 @@ impl Loans {
         self.lent.values().filter(|lent| lent.until > now).count()
     }
 
-    /// Who uses the path of this address.
-    fn borrower(&self, now: Instant, address: SocketAddr) -> Option<NodeId> {
-        let lent = self.lent.get(&address)?;
-        (lent.until > now).then_some(lent.to)
+    fn lend(&mut self, now: Instant, path: Path, to: NodeId) {
+        // Before the table grows, so that it stays near the number of loans.
+        if self.lent.len() == self.lent.capacity() {
+            self.lent.retain(|_, lent| lent.until > now);
+            self.lent.reserve(self.lent.len());
+        }
+        let until = now + LENT_MAX;
+        self.lent
+            .extend(name(path).map(|name| (name, Lent { path, to, until })));
     }
 
-    fn slot(&self, lender: NodeId) -> Option<u8> {
-        let slot = self.lenders.iter().position(|known| *known == lender)?;
-        u8::try_from(slot).ok()
+    fn find(&mut self, now: Instant, name: (SocketAddr, u8)) -> Result<&mut Lent, Discard> {
+        let lent = self.lent.get_mut(&name).filter(|lent| lent.until > now);
+        lent.ok_or(Discard::UnknownPeer)
     }
 
-    /// The number of an address of another node; `None` if there are too many nodes.
-    pub(super) fn number(&mut self, lender: NodeId, own: via::Local) -> Option<via::Local> {
-        let own = u8::try_from(own).ok()?;
-        let slot = match self.slot(lender) {
+    /// This engine's end of a path at another node; `None` if there are too many nodes.
+    pub(super) fn borrowed_kind(&mut self, node: NodeId, local: Local) -> Option<PathKind> {
+        let slot = match self.lenders.iter().position(|known| *known == node) {
             Some(slot) => slot,
             None if self.lenders.len() == LENDERS_MAX => return None,
             None => {
-                self.lenders.push(lender);
-                u8::try_from(self.lenders.len() - 1).ok()?
+                self.lenders.push(node);
+                self.lenders.len() - 1
             }
         };
-        Some(via::borrowed(slot, own))
+        Some(PathKind::Borrowed {
+            lender: slot.try_into().ok()?,
+            local: local.try_into().ok()?,
+        })
     }
 
-    pub(super) fn borrow(&mut self, id: PeerId, client: SocketAddr) {
-        self.borrowed.insert(id, client);
+    pub(super) fn borrow(&mut self, id: PeerId, path: Path) {
+        self.borrowed.insert(id, path);
     }
 
-    /// The node and the client's address there of a marked address.
-    fn course(&self, address: SocketAddr, way: Way) -> Option<(NodeId, OnLoan)> {
-        let (slot, own) = via::lender(via::local(address))?;
-        let lender = *self.lenders.get(usize::from(slot))?;
-        let client = via::plain(address);
-        Some((lender, OnLoan { way, client, own }))
+    /// The lender of a borrowed path, and the path's name there.
+    fn course(&self, path: Path, way: Way) -> Option<(NodeId, OnLoan)> {
+        let PathKind::Borrowed { lender, local: own } = path.kind else {
+            return None;
+        };
+        let client = path.remote();
+        Some((
+            *self.lenders.get(usize::from(lender))?,
+            OnLoan { way, client, own },
+        ))
     }
+}
+
+/// What names one of this engine's own paths between nodes.
+fn name(path: Path) -> Option<(SocketAddr, u8)> {
+    Some((path.remote(), path.kind.local()?.try_into().ok()?))
 }
 
 impl Engine {
@@ -127,19 +145,15 @@ impl Engine {
         let transport = peer.transport.export().ok_or("it is not connected")?;
         let passage = peer.passage(now, id, &self.router);
         let passage = passage.ok_or("it has no path")?;
-        if via::lender(passage.local()).is_some() {
+        if passage.local().is_none() {
             return Err("its path is borrowed itself");
         }
         let descriptions = peer.described.agreed().ok_or("nothing was agreed on yet")?;
         let descriptions = descriptions.clone();
-        let own = |path: &&SocketAddr| via::lender(via::local(**path)).is_none();
-        let paths: Vec<_> = peer.addresses().iter().filter(own).copied().collect();
-        self.close_peer(now, id);
-        let until = now + LENT_MAX;
-        self.loans.lent.retain(|_, lent| lent.until > now);
-        for address in paths {
-            self.loans.lent.insert(address, Lent { to, until });
+        for path in peer.addresses() {
+            self.loans.lend(now, *path, to);
         }
+        self.close_peer(now, id);
         Ok(Continuation {
             transport,
             passage,
@@ -147,22 +161,25 @@ impl Engine {
         })
     }
 
-    /// A datagram of nobody here: that of a client whose path is lent goes to the borrower.
-    pub(super) fn pass_up(
+    /// Takes a datagram that a client has sent through its TURN allocation here to another node.
+    pub fn handle_datagram_for(&mut self, now: Instant, node: NodeId, from: Path, bytes: &[u8]) {
+        self.loans.lend(now, from, node);
+        if let Err(reason) = self.tell_borrower(now, from, Way::Up, bytes) {
+            self.discards.add(reason);
+        }
+    }
+
+    /// Passes on what has happened on a path that is lent.
+    pub(super) fn tell_borrower(
         &mut self,
         now: Instant,
-        from: SocketAddr,
+        path: Path,
+        way: Way,
         bytes: &[u8],
     ) -> Result<(), Discard> {
-        let to = self.loans.borrower(now, from);
-        let to = to.ok_or(Discard::UnknownPeer)?;
-        let own = u8::try_from(via::local(from)).map_err(|_| Discard::UnknownPeer)?;
-        let loan = OnLoan {
-            way: Way::Up,
-            client: via::plain(from),
-            own,
-        };
-        self.carry(to, &loan, bytes);
+        let (client, own) = name(path).ok_or(Discard::UnknownPeer)?;
+        let to = self.loans.find(now, (client, own))?.to;
+        self.carry(to, &OnLoan { way, client, own }, bytes);
         Ok(())
     }
 
@@ -173,28 +190,37 @@ impl Engine {
         };
         let OnLoan { way, client, own } = loan;
         let datagram = bytes.get_mut(place).ok_or(Discard::Truncated)?;
-        let here = via::mark(client, own.into());
-        match way {
-            Way::Up => {
-                let slot = self.loans.slot(node).ok_or(Discard::UnknownPeer)?;
-                let from = via::mark(client, via::borrowed(slot, own));
-                match classify(datagram) {
-                    // Nodes do not reach each other this way.
-                    Class::Relay | Class::Unknown => Err(Discard::UnknownProtocol),
-                    class => self.handle_client(now, from, datagram, class),
-                }
+        if matches!(way, Way::Up | Way::Congested) {
+            let kind = self.loans.borrowed_kind(node, own.into());
+            let from = Path::new(client, kind.ok_or(Discard::LimitReached)?);
+            if way == Way::Up {
+                return self.handle_client(now, from, datagram, classify(datagram));
             }
-            Way::Down if self.loans.borrower(now, here) == Some(node) => {
-                self.transmits.push(here, datagram);
-                Ok(())
-            }
-            Way::Done if self.loans.borrower(now, here) == Some(node) => {
-                if let Some(lent) = self.loans.lent.get_mut(&here) {
-                    lent.until = lent.until.min(now + DONE_AFTER);
-                }
-                Ok(())
-            }
-            Way::Down | Way::Done => Err(Discard::UnknownPeer),
+            self.handle_congestion(now, from);
+            return Ok(());
+        }
+        let lent = self.loans.find(now, (client, own))?;
+        if lent.to != node {
+            return Err(Discard::UnknownPeer);
+        }
+        if way == Way::Done {
+            lent.until = lent.until.min(now + DONE_AFTER);
+        } else if self.transmits.push(lent.path, datagram) && way == Way::DownVideo {
+            self.transmits.mark_video();
+        }
+        Ok(())
+    }
+
+    /// Fails the peers whose path leads through a lost node. Those in a handover are resuming already.
+    pub(super) fn lose_lender(&mut self, node: NodeId) {
+        let stranded = self.paths().filter(|(id, path)| {
+            let course = self.loans.course(*path, Way::Done);
+            course.is_some_and(|(lender, _)| lender == node)
+                && !self.loans.borrowed.contains_key(id)
+        });
+        for (peer, _) in stranded.collect::<Vec<_>>() {
+            let reason = "the node of its TURN allocation is lost";
+            self.push_event(Event::Failed { peer, reason });
         }
     }
 
@@ -218,18 +244,22 @@ impl Engine {
         if self.loans.lenders.is_empty() {
             return;
         }
-        let is_borrowed = |to| via::lender(via::local(to)).is_some();
         let mut inside = [0; DATAGRAM_LEN_MAX];
         for at in 0..self.transmits.datagrams().len() {
             let datagram = self.transmits.datagrams()[at];
-            let Some((lender, loan)) = self.loans.course(datagram.to, Way::Down) else {
+            let way = if datagram.is_video {
+                Way::DownVideo
+            } else {
+                Way::Down
+            };
+            let Some((lender, loan)) = self.loans.course(datagram.to, way) else {
                 continue;
             };
             let len = usize::from(datagram.len);
             inside[..len].copy_from_slice(self.transmits.bytes(&datagram));
             self.carry(lender, &loan, &inside[..len]);
         }
-        self.transmits.retain(|to| !is_borrowed(to));
+        self.transmits.retain(|to| to.kind.local().is_some());
     }
 
     fn carry(&mut self, node: NodeId, loan: &OnLoan, datagram: &[u8]) {

@@ -1,7 +1,6 @@
 //! One peer connection as the engine holds it: its transport, its negotiation, and where it stands
 //! in the engine's tables.
 
-use std::net::SocketAddr;
 use std::time::Instant;
 
 use rand::Rng;
@@ -12,6 +11,7 @@ use super::quota::Quota;
 use crate::command::{PeerId, PeerRole, Quirks, Restore};
 use crate::fetch::fetch;
 use crate::forward::Router;
+use crate::path::Path;
 use crate::peer::negotiation::{self, Local, Negotiation, Offer, Written};
 use crate::peer::passage::Passage;
 use crate::peer::sctp::ChannelPlan;
@@ -93,13 +93,15 @@ pub(super) struct Peer {
     pub(super) transport: Transport,
     pub(super) negotiation: Negotiation,
     /// Entries in the address table, oldest first.
-    addresses: Vec<SocketAddr>,
+    addresses: Vec<Path>,
     /// Continues a connection from another node.
     pub(super) is_restored: bool,
     /// Continues one whose client does not know.
     pub(super) is_unmissed: bool,
     /// Another node may serve its client.
     pub(super) quiet: bool,
+    /// A bit for each payload type that carries video to it.
+    pub(super) video_types: u128,
     opens_channels: bool,
     pub(super) described: Described,
     pub(super) checkpoint: Checkpoint,
@@ -152,6 +154,7 @@ impl Peer {
             is_restored,
             is_unmissed: false,
             quiet: false,
+            video_types: 0,
             opens_channels,
             described: Described::default(),
             checkpoint: Checkpoint::default(),
@@ -198,6 +201,7 @@ impl Peer {
             is_restored: true,
             is_unmissed: true,
             quiet: false,
+            video_types: 0,
             opens_channels,
             described,
             checkpoint: Checkpoint::default(),
@@ -265,7 +269,7 @@ impl Peer {
     }
 
     /// The client is connected and this is where its media goes.
-    pub(super) fn lives_at(&self, address: SocketAddr) -> bool {
+    pub(super) fn lives_at(&self, address: Path) -> bool {
         self.transport.is_connected() && self.transport.destination() == Some(address)
     }
 
@@ -280,17 +284,12 @@ impl Peer {
     }
 
     /// Where valid checks came from, oldest first.
-    pub(super) fn addresses(&self) -> &[SocketAddr] {
+    pub(super) fn addresses(&self) -> &[Path] {
         &self.addresses
     }
 
     /// Remembers an address that a valid check came from.
-    pub(super) fn add_address(
-        &mut self,
-        id: PeerId,
-        address: SocketAddr,
-        addresses: &mut Addresses,
-    ) {
+    pub(super) fn add_address(&mut self, id: PeerId, address: Path, addresses: &mut Addresses) {
         if addresses.get(address) == Some(id) {
             return;
         }

@@ -551,7 +551,10 @@ fn a_forged_source_address_does_not_take_a_live_peers_place() {
     let now = world.now;
     world.clients[mallory].move_to(now, target, "themUFRAG");
     world.run(MOMENT);
-    assert_eq!(world.engines[0].addresses.get(target), Some(peer(alice)));
+    assert_eq!(
+        world.engines[0].addresses.get(target.into()),
+        Some(peer(alice))
+    );
 }
 
 #[test]

@@ -42,13 +42,21 @@ impl<'a> PeerWire<'a> {
         let Some(sender) = peer.transport.sender() else {
             return;
         };
-        self.transmits.push_with(to, |buffer| {
+        let mut payload_type = 0;
+        let is_queued = self.transmits.push_with(to, |buffer| {
             let room = buffer.len() - overhead;
             match write(&mut buffer[..room]) {
                 0 => 0,
-                len => protect(sender, buffer, len).unwrap_or(0),
+                len => {
+                    payload_type = buffer[1] & 0x7f;
+                    protect(sender, buffer, len).unwrap_or(0)
+                }
             }
         });
+        // RTCP looks like a payload type that is never negotiated (RFC 5761 §4).
+        if to.kind.is_connection() && is_queued && peer.video_types >> payload_type & 1 == 1 {
+            self.transmits.mark_video();
+        }
     }
 }
 
@@ -87,6 +95,6 @@ impl Wire for PeerWire<'_> {
     }
 
     fn send_relay(&mut self, to: SocketAddr, write: impl FnOnce(&mut [u8]) -> usize) {
-        self.transmits.push_with(to, write);
+        self.transmits.push_with(to.into(), write);
     }
 }

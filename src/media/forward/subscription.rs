@@ -99,6 +99,7 @@ pub struct Cold {
     section: Option<SendSection>,
     codec: Codec,
     connected: bool,
+    is_stalled: bool,
     /// When the next packet without content is due.
     blank_at: Instant,
 }
@@ -156,6 +157,7 @@ impl Subscription {
                 section: None,
                 codec: Codec::Other,
                 connected: false,
+                is_stalled: false,
                 blank_at: now,
             }),
         }
@@ -280,8 +282,17 @@ impl Subscription {
         self.update_ready();
     }
 
+    /// Pauses while the peer's connection is congested. Packets from before are not sent again.
+    pub fn set_stalled(&mut self, is_stalled: bool) {
+        if std::mem::replace(&mut self.cold.is_stalled, is_stalled) != is_stalled {
+            self.update_ready();
+            self.target = NO_LAYER;
+            self.cold.history.clear();
+        }
+    }
+
     fn update_ready(&mut self) {
-        self.is_ready = self.cold.connected && self.cold.section.is_some();
+        self.is_ready = self.cold.connected && !self.cold.is_stalled && self.cold.section.is_some();
         if !self.is_ready {
             self.pause();
         }

@@ -5,7 +5,7 @@
 //! of the client from the checks that arrive. The client's checks are its consent as well
 //! (RFC 7675 is for agents that send them). RFC 8445 §2.5, §7.3, §8.2; RFC 8489.
 
-mod message;
+pub(crate) mod message;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -22,8 +22,8 @@ use message::{Request, Verdict};
 
 use crate::discard::Discard;
 use crate::fetch::fetch;
+use crate::path::Path;
 use crate::peer::passage::Passage;
-use crate::via;
 
 /// User fragment and password of one end.
 #[derive(Clone, PartialEq, Eq)]
@@ -125,15 +125,15 @@ pub(super) struct IceAgent {
     /// Client's user fragment, once its description is known.
     remote_ufrag: Option<String>,
     /// The address the client nominated last.
-    nominated: Option<SocketAddr>,
+    nominated: Option<Path>,
     /// Addresses that passed a check, most recent last.
-    remotes: Vec<SocketAddr>,
+    remotes: Vec<Path>,
     state: IceState,
     /// A restart waits for its nomination.
     restarting: bool,
     /// When what is waited for must have come.
     deadline: Option<Instant>,
-    transmits: VecDeque<(SocketAddr, Bytes)>,
+    transmits: VecDeque<(Path, Bytes)>,
     retired: VecDeque<String>,
 }
 
@@ -156,7 +156,7 @@ impl IceAgent {
     /// Goes on with the agent of another node, as if its client had just been heard on the path that it
     /// nominated there.
     pub(super) fn go_on(now: Instant, timeouts: IceTimeouts, passage: &Passage) -> Self {
-        let client = via::mark(passage.client, passage.local);
+        let client = passage.path();
         let local = passage.credentials.iter().map(|(ufrag, pwd)| Credentials {
             ufrag: ufrag.clone(),
             pwd: pwd.clone(),
@@ -185,8 +185,8 @@ impl IceAgent {
                 .map(|c| (c.ufrag.clone(), c.pwd.clone()))
                 .collect(),
             client_ufrag: self.remote_ufrag.clone(),
-            client: via::plain(client),
-            local: via::local(client),
+            client: client.remote(),
+            kind: client.kind,
             streams: Vec::new(),
         })
     }
@@ -227,7 +227,7 @@ impl IceAgent {
     }
 
     /// Where to send: the nominated address, until there is one the first that passed a check.
-    pub(super) fn remote(&self) -> Option<SocketAddr> {
+    pub(super) fn remote(&self) -> Option<Path> {
         self.nominated.or_else(|| self.remotes.first().copied())
     }
 
@@ -236,12 +236,12 @@ impl IceAgent {
         fetch(&self.nominated);
     }
 
-    pub(super) fn nominated(&self) -> Option<SocketAddr> {
+    pub(super) fn nominated(&self) -> Option<Path> {
         self.nominated
     }
 
     /// Whether an address passed a check.
-    pub(super) fn knows(&self, address: SocketAddr) -> bool {
+    pub(super) fn knows(&self, address: Path) -> bool {
         self.nominated == Some(address) || self.remotes.contains(&address)
     }
 
@@ -253,7 +253,7 @@ impl IceAgent {
         self.deadline
     }
 
-    pub(super) fn poll_transmit(&mut self) -> Option<(SocketAddr, Bytes)> {
+    pub(super) fn poll_transmit(&mut self) -> Option<(Path, Bytes)> {
         self.transmits.pop_front()
     }
 
@@ -266,7 +266,7 @@ impl IceAgent {
     pub(super) fn handle(
         &mut self,
         now: Instant,
-        from: SocketAddr,
+        from: Path,
         bytes: &[u8],
     ) -> Result<Option<IceChange>, Discard> {
         let request = Request::parse(bytes)?;
@@ -283,7 +283,7 @@ impl IceAgent {
         }
         match request.verify(&self.local[generation].pwd)? {
             Verdict::Check { nominates } => {
-                let answer = request.success(from, &self.local[generation].pwd)?;
+                let answer = request.success(from.remote(), &self.local[generation].pwd)?;
                 self.send(from, answer);
                 Ok(self.passed(now, from, nominates, generation))
             }
@@ -304,7 +304,7 @@ impl IceAgent {
     fn passed(
         &mut self,
         now: Instant,
-        from: SocketAddr,
+        from: Path,
         nominates: bool,
         generation: usize,
     ) -> Option<IceChange> {
@@ -327,7 +327,7 @@ impl IceAgent {
         connected.then_some(IceChange::Connected)
     }
 
-    fn remember(&mut self, from: SocketAddr) {
+    fn remember(&mut self, from: Path) {
         if let Some(at) = self.remotes.iter().position(|remote| *remote == from) {
             // Order matters only for what to forget and for the first address before nomination.
             if self.nominated.is_some() {
@@ -347,7 +347,7 @@ impl IceAgent {
         }
     }
 
-    fn send(&mut self, to: SocketAddr, answer: Bytes) {
+    fn send(&mut self, to: Path, answer: Bytes) {
         if self.transmits.len() < TRANSMITS_MAX {
             self.transmits.push_back((to, answer));
         }
@@ -376,13 +376,26 @@ impl IceAgent {
     }
 }
 
-/// The `a=candidate` value of this end's `index`-th address: a UDP host candidate. Earlier
-/// addresses are preferred (RFC 8445 §5.1.2.1).
+/// An address at which clients reach a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Candidate {
+    /// Its UDP socket.
+    Udp(SocketAddr),
+    /// The node's TCP port, which waits for connections (RFC 6544).
+    Tcp(SocketAddr),
+}
+
+/// The `a=candidate` value of this end's `index`-th host candidate. Earlier ones are preferred
+/// (RFC 8445 §5.1.2.1), and UDP before TCP (RFC 6544 §4.2).
 #[must_use]
-pub fn candidate(index: usize, address: SocketAddr) -> String {
+pub fn candidate(index: usize, candidate: Candidate) -> String {
+    let (address, protocol, preference, mark, role) = match candidate {
+        Candidate::Udp(address) => (address, "udp", 126, "", ""),
+        Candidate::Tcp(address) => (address, "tcp", 90, "t", " tcptype passive"),
+    };
     let local_preference = 65_535_u32.saturating_sub(u32::try_from(index).unwrap_or(u32::MAX));
-    let priority = (126 << 24) | (local_preference << 8) | 255;
-    // The foundation tells apart base addresses.
+    let priority = (preference << 24) | (local_preference << 8) | 255;
+    // The foundation tells apart base addresses and protocols.
     let foundation = match address.ip() {
         IpAddr::V4(ip) => u32::from(ip),
         IpAddr::V6(ip) => ip.octets().chunks_exact(4).fold(1, |hash: u32, chunk| {
@@ -392,7 +405,7 @@ pub fn candidate(index: usize, address: SocketAddr) -> String {
         }),
     };
     format!(
-        "candidate:{foundation} 1 udp {priority} {} {} typ host",
+        "candidate:{foundation}{mark} 1 {protocol} {priority} {} {} typ host{role}",
         address.ip(),
         address.port()
     )

@@ -67,7 +67,7 @@ pub struct Local<'a> {
     /// The node's DTLS role, for answers; offers leave it to the client.
     pub setup: Setup,
     /// Where the engine can be reached.
-    pub candidates: &'a [std::net::SocketAddr],
+    pub candidates: &'a [super::ice::Candidate],
     /// SCTP port.
     pub sctp_port: u16,
     /// Largest data-channel message taken, bytes.

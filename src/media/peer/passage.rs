@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Settings;
 use crate::discard::Discard;
-use crate::via;
+use crate::path::{Local, Path, PathKind};
 
 /// First byte of the encoding.
 const VERSION: u8 = 1;
@@ -43,9 +43,9 @@ pub struct Passage {
     pub(crate) client_ufrag: Option<String>,
     /// Where the client is.
     pub(crate) client: SocketAddr,
-    /// By which of the node's addresses it is heard.
+    /// The node's end of the path.
     #[serde(skip)]
-    pub(crate) local: via::Local,
+    pub(crate) kind: PathKind,
     /// What is sent to it.
     pub(crate) streams: Vec<SentStream>,
 }
@@ -101,16 +101,22 @@ impl Passage {
         bytes
     }
 
-    /// By which of the node's own addresses the client is heard.
+    /// The client's path.
     #[must_use]
-    pub const fn local(&self) -> via::Local {
-        self.local
+    pub const fn path(&self) -> Path {
+        Path::new(self.client, self.kind)
+    }
+
+    /// Number of the node's end of that path; `None` if the path is borrowed.
+    #[must_use]
+    pub const fn local(&self) -> Option<Local> {
+        self.kind.local()
     }
 
     /// The same for the node that goes on, where the moved address has another number.
     #[must_use]
-    pub fn heard_by(mut self, local: via::Local) -> Self {
-        self.local = local;
+    pub fn heard_by(mut self, local: Local) -> Self {
+        self.kind = PathKind::Udp(local);
         self
     }
 
@@ -140,7 +146,7 @@ impl std::fmt::Debug for Passage {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_struct("Passage")
-            .field("local", &self.local)
+            .field("kind", &self.kind)
             .field("streams", &self.streams.len())
             .finish_non_exhaustive()
     }
@@ -157,7 +163,7 @@ mod tests {
             credentials: vec![("us".into(), "secret".into())],
             client_ufrag: Some("them".into()),
             client: SocketAddr::from(([192, 0, 2, 7], 300)),
-            local: 0,
+            kind: PathKind::Udp(0),
             streams: vec![SentStream {
                 track: "TR_1".into(),
                 ssrc: 7,
@@ -196,7 +202,7 @@ mod tests {
         assert_eq!(passage().to_bytes(), expected);
         let read = Passage::from_bytes(&expected).expect("reads");
         assert_eq!(read, passage());
-        assert_eq!(read.heard_by(3).local(), 3);
+        assert_eq!(read.heard_by(3).local(), Some(3));
         let text = format!("{:?}", passage());
         assert!(!text.contains("secret"), "passwords do not show: {text}");
     }

@@ -10,7 +10,6 @@ mod snapshot;
 mod tests;
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -21,6 +20,7 @@ use crate::backlog::Share;
 use crate::command::Channel;
 use crate::discard::Discard;
 use crate::fetch::fetch;
+use crate::path::Path;
 use crate::peer::dtls::{Certificate, Dtls, DtlsEvent, Fingerprint};
 use crate::peer::ice::{Credentials, IceAgent, IceChange, IceState, IceTimeouts};
 use crate::peer::passage::{JUMP, Passage, SentStream};
@@ -374,12 +374,7 @@ impl Transport {
     ///
     /// # Errors
     /// [`Discard`] if it is no valid check.
-    pub fn handle_stun(
-        &mut self,
-        now: Instant,
-        from: SocketAddr,
-        bytes: &[u8],
-    ) -> Result<(), Discard> {
+    pub fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let change = self.ice.handle(now, from, bytes)?;
         match change {
             Some(IceChange::Restarted) if self.dtls.is_connected() && !self.awaits_path => {
@@ -416,12 +411,7 @@ impl Transport {
     ///
     /// # Errors
     /// [`Discard`] if `from` never passed a check or nothing in the datagram is of use.
-    pub fn handle_dtls(
-        &mut self,
-        now: Instant,
-        from: SocketAddr,
-        bytes: &[u8],
-    ) -> Result<(), Discard> {
+    pub fn handle_dtls(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         if !self.ice.knows(from) {
             return Err(Discard::UnknownPeer);
         }
@@ -510,7 +500,7 @@ impl Transport {
     }
 
     /// The next datagram to send. DTLS waits here while no address of the client is known.
-    pub fn poll_transmit(&mut self) -> Option<(SocketAddr, Bytes)> {
+    pub fn poll_transmit(&mut self) -> Option<(Path, Bytes)> {
         if let Some(answer) = self.ice.poll_transmit() {
             return Some(answer);
         }
@@ -562,13 +552,13 @@ impl Transport {
 
     /// The address that the client nominated.
     #[must_use]
-    pub fn remote(&self) -> Option<SocketAddr> {
+    pub fn remote(&self) -> Option<Path> {
         self.ice.nominated()
     }
 
     /// Where datagrams go: the nominated address, before that the first that passed a check.
     #[must_use]
-    pub fn destination(&self) -> Option<SocketAddr> {
+    pub fn destination(&self) -> Option<Path> {
         self.ice.remote()
     }
 

@@ -20,6 +20,10 @@ pub enum Way {
     Down,
     /// No datagram: the client has another path, this one is no longer needed.
     Done,
+    /// As [`Self::Down`], with video for a connection. Only nodes that lend connections get it.
+    DownVideo,
+    /// No datagram: the client's connection has dropped video.
+    Congested,
 }
 
 /// Whose datagram.

@@ -20,6 +20,8 @@ const PONG: u8 = 6;
 const CLIENT_UP: u8 = 7;
 const CLIENT_DOWN: u8 = 8;
 const CLIENT_DONE: u8 = 9;
+const CLIENT_VIDEO: u8 = 10;
+const CLIENT_CONGESTED: u8 = 11;
 
 const FLAG_MARKER: u8 = 1;
 const FLAG_REPAIR: u8 = 2;
@@ -205,6 +207,8 @@ pub fn parse(plain: &[u8]) -> Result<Message<'_>, Discard> {
         CLIENT_UP => parse_on_loan(Way::Up, reader),
         CLIENT_DOWN => parse_on_loan(Way::Down, reader),
         CLIENT_DONE => parse_on_loan(Way::Done, reader),
+        CLIENT_VIDEO => parse_on_loan(Way::DownVideo, reader),
+        CLIENT_CONGESTED => parse_on_loan(Way::Congested, reader),
         _ => Err(Discard::Malformed),
     }
 }
@@ -380,6 +384,8 @@ pub fn write_on_loan(buffer: &mut [u8], loan: &OnLoan, datagram: &[u8]) -> usize
         Way::Up => CLIENT_UP,
         Way::Down => CLIENT_DOWN,
         Way::Done => CLIENT_DONE,
+        Way::DownVideo => CLIENT_VIDEO,
+        Way::Congested => CLIENT_CONGESTED,
     };
     let mut writer = Writer::new(buffer, kind);
     writer.put(&loan.head());

@@ -22,6 +22,10 @@ const RAISE_AFTER_MAX: Duration = Duration::from_secs(120);
 const BLAME: Duration = Duration::from_secs(10);
 /// An estimate older than this says nothing.
 const STALE: Duration = Duration::from_secs(5);
+/// First and longest pause of video after a connection has stalled. Each new start asks publishers for
+/// key frames, which all other subscribers get too.
+const STALL_PAUSE: Duration = Duration::from_millis(500);
+const STALL_PAUSE_MAX: Duration = Duration::from_secs(16);
 
 /// What to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +47,8 @@ pub struct Congestion {
     /// When something last went wrong or was changed.
     changed: Option<Instant>,
     raised: Option<Instant>,
+    /// The end of the last pause after a stall, and its length.
+    stall: Option<(Instant, Duration)>,
 }
 
 impl Default for Congestion {
@@ -53,6 +59,7 @@ impl Default for Congestion {
             pause: RAISE_AFTER,
             changed: None,
             raised: None,
+            stall: None,
         }
     }
 }
@@ -61,6 +68,31 @@ impl Congestion {
     /// The subscriber reported an estimate.
     pub fn estimated(&mut self, now: Instant, bitrate: Bitrate) {
         self.estimate = Some((bitrate, now));
+    }
+
+    /// The subscriber's connection has dropped video. The pause doubles if the last one has just ended.
+    pub fn stalled(&mut self, now: Instant) {
+        let pause = match self.stall {
+            Some((end, _)) if now < end => return,
+            Some((end, pause)) if now < end + BLAME => (pause * 2).min(STALL_PAUSE_MAX),
+            _ => STALL_PAUSE,
+        };
+        self.stall = Some((now + pause, pause));
+        self.lowered(now);
+    }
+
+    /// Whether video pauses after [`Self::stalled`].
+    #[must_use]
+    pub fn is_stalled(&self, now: Instant) -> bool {
+        self.stall.is_some_and(|(end, _)| now < end)
+    }
+
+    fn lowered(&mut self, now: Instant) {
+        self.strikes = 0;
+        if self.raised.take().is_some_and(|at| now < at + BLAME) {
+            self.pause = (self.pause * 2).min(RAISE_AFTER_MAX);
+        }
+        self.changed = Some(now);
     }
 
     /// Judges once a second: `sent` is what goes to the peer, `fraction_lost` the worst of its
@@ -80,15 +112,7 @@ impl Congestion {
         if is_low || (estimate.is_some() && fraction_lost > LOSS_HIGH) {
             self.strikes += 1;
             if self.strikes >= STRIKES {
-                self.strikes = 0;
-                let is_failed_rise = self
-                    .raised
-                    .take()
-                    .is_some_and(|at| now.saturating_duration_since(at) < BLAME);
-                if is_failed_rise {
-                    self.pause = (self.pause * 2).min(RAISE_AFTER_MAX);
-                }
-                self.changed = Some(now);
+                self.lowered(now);
                 return Advice::Lower;
             }
             return Advice::Stay;

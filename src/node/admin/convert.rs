@@ -128,6 +128,7 @@ pub(super) fn participant(participant: &Participant) -> proto::Participant {
         client_version: client.version.clone(),
         client_platform: platform.unwrap_or_default().to_owned(),
         single_peer_connection: client.single_peer_connection,
+        paths: Vec::new(),
     }
 }
 

@@ -1,9 +1,12 @@
 //! What the cluster looks like.
 
+use std::collections::BTreeMap;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_model::encoding::state_hash;
+use flotilla_model::id::NodeId;
 use flotilla_model::id::RoomName;
 use flotilla_model::room::Room;
 use flotilla_raft::{Applied, Change, MemberStatus, Position, Role, Status as GroupView};
@@ -14,6 +17,7 @@ use super::page::Pager;
 use super::service::{AdminService, needed};
 use super::{convert, proto};
 use crate::control::takeovers::Takeover;
+use crate::mesh::proto::PathInUse;
 
 impl AdminService {
     pub(super) fn status(&self) -> proto::GetStatusResponse {
@@ -78,8 +82,21 @@ impl AdminService {
         let room = find(&applied, name)?;
         let present = room.participants.values();
         let present = present.filter(|p| pager.is_after(&[p.identity.as_str()]));
-        let (participants, next_page_token) =
+        let (mut participants, next_page_token) =
             pager.take(present.map(|p| (vec![p.identity.to_string()], convert::participant(p))));
+        let mut sids: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for one in &participants {
+            sids.entry(NodeId(one.home))
+                .or_default()
+                .push(one.sid.clone());
+        }
+        for PathInUse { sid, kind, address } in
+            self.context.paths.paths_of(&applied.state, sids).await
+        {
+            if let Some(owner) = participants.iter_mut().find(|one| one.sid == sid) {
+                owner.paths.push(proto::MediaPath { kind, address });
+            }
+        }
         Ok(proto::ListParticipantsResponse {
             position: self.position(&applied),
             room_version: room.version.0,

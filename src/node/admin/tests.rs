@@ -26,6 +26,7 @@ use tonic::{Request, Status};
 use super::proto::admin_client::AdminClient;
 use super::{AdminAccess, AdminContext, AdminError, proto, serve};
 use crate::config::NodeLimits;
+use crate::connectivity::paths::PathService;
 use crate::control::takeovers::Takeovers;
 use crate::mesh::{Mesh, Own};
 use crate::tcp;
@@ -74,8 +75,10 @@ impl Port {
             config_hash: [0; 32],
         };
         let metrics = crate::telemetry::Metrics::new(NodeId(1)).expect("no clash");
+        let mesh = Mesh::new(own, Channels::new(ChannelsConfig::new("secret")), metrics);
         let context = AdminContext {
-            mesh: Mesh::new(own, Channels::new(ChannelsConfig::new("secret")), metrics),
+            paths: PathService::new(NodeId(1), mesh.clone()),
+            mesh,
             node: NodeId(1),
             group: group.clone(),
             media: Arc::new(|| Box::pin(async { vec![stats()] })),

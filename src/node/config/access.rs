@@ -148,7 +148,7 @@ pub(super) fn admin_token(
 }
 
 /// A secret from the configuration or from a file of its own.
-fn secret(
+pub(super) fn secret(
     path: &str,
     length_min: usize,
     text: Option<String>,

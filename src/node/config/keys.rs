@@ -5,6 +5,8 @@
 //! does not act on yet stands in [`IGNORED`]: it is accepted with a warning instead of refused, so
 //! that an existing file starts.
 
+mod connectivity;
+
 /// Where a key takes effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
@@ -89,17 +91,21 @@ const fn map(key: Key) -> Key {
 }
 
 /// The keys that are acted on, in the order of the reference page.
-pub const KEYS: &[Key] = &[
+pub fn all() -> impl Iterator<Item = &'static Key> {
+    KEYS.iter().chain(connectivity::KEYS)
+}
+
+const KEYS: &[Key] = &[
     node(
         "port",
         "port",
         "7880",
-        "TCP port of HTTP and WebSocket: signalling, server API, health. Plain HTTP; put TLS in front.",
+        "TCP port of HTTP and WebSocket: signalling, server API, health. Plain HTTP; see `tls.port`.",
     ),
     list(node(
         "bind_addresses",
         "list of IP addresses",
-        "[] (all interfaces)",
+        "[] (all interfaces, IPv4 and IPv6)",
         "Addresses that HTTP and media listen on.",
     )),
     node(
@@ -108,6 +114,12 @@ pub const KEYS: &[Key] = &[
         "none",
         "A second HTTP port that several nodes on one machine may open together (`SO_REUSEPORT`), so that a client URL outlives a node.",
     ),
+    list(node(
+        "proxy_protocol_trusted_cidrs",
+        "list of addresses and networks",
+        "[]",
+        "Connections from these to any TCP port for clients must begin with a PROXY header, version 1 or 2. No other address may send one.",
+    )),
     map(node(
         "keys",
         "map: API key → secret",
@@ -182,16 +194,34 @@ pub const KEYS: &[Key] = &[
         "First UDP port of media; shard number n uses this port plus n. Clients and the other nodes' relays must reach them all.",
     ),
     node(
+        "rtc.tcp_port",
+        "port",
+        "7881, or a free port if that is taken",
+        "ICE over TCP, for clients without UDP. It may be the port of `tls.port` and of TURN. 0: off.",
+    ),
+    node(
+        "rtc.force_tcp",
+        "true or false",
+        "false",
+        "Offer only TCP candidates. TURN cannot reach those.",
+    ),
+    list(node(
+        "rtc.turn_servers",
+        "list of servers",
+        "[]",
+        "Outside TURN servers. Each has `host`, `port` and `protocol` (udp, tcp, tls). It also has `username` and `credential`, or `secret` or `secret_file` with `ttl` in seconds.",
+    )),
+    node(
         "rtc.bind_address",
         "IP address",
-        "the first of `bind_addresses`",
+        "`bind_addresses`",
         "Address that media listens on, where it differs from HTTP's.",
     ),
     node(
         "rtc.node_ip",
-        "IP address",
+        "IP address, or several with commas",
         "the host's own addresses",
-        "Address offered to clients for media. Set it when the host's address is not the one clients can reach (NAT, cloud).",
+        "Addresses offered to clients for media. Set it when the host's address is not the one clients can reach (NAT, cloud).",
     ),
     node(
         "rtc.floating_ip",
@@ -311,7 +341,7 @@ pub const KEYS: &[Key] = &[
         "limit.max_connections",
         "number",
         "10000",
-        "Most TCP connections to the HTTP port at once; each participant has one. When all are taken, the connection that has waited longest without a request makes room. The node also stays below its limit of open files (`ulimit -Hn`).",
+        "Most connections of clients at once. A participant has one for signalling, and one for each ICE-TCP connection and TURN allocation. When all are taken, the connection that has waited longest without a request makes room. The node also stays below its limit of open files (`ulimit -Hn`).",
     ),
     node(
         "limit.max_connections_per_address",
@@ -478,7 +508,7 @@ pub const KEYS: &[Key] = &[
     node(
         "cluster.bind",
         "address:port",
-        "0.0.0.0:7890",
+        "[::]:7890 (IPv4 and IPv6)",
         "Where this node listens for the other nodes: consensus and mesh (gRPC).",
     ),
     node(
@@ -689,7 +719,6 @@ pub const IGNORED: &[&str] = &[
     "logging.component_levels",
     "debug_handler",
     "debug_handler_port",
-    "rtc.tcp_port",
     "rtc.port_range_start",
     "rtc.port_range_end",
     "rtc.use_external_ip",
@@ -702,8 +731,6 @@ pub const IGNORED: &[&str] = &[
     "rtc.ips",
     "rtc.use_mdns",
     "rtc.batch_io",
-    "rtc.force_tcp",
-    "rtc.turn_servers",
     "rtc.enable_warp",
     "rtc.packet_buffer_size",
     "rtc.packet_buffer_size_video",
@@ -743,7 +770,8 @@ pub const IGNORED: &[&str] = &[
     "node_selector",
     "signal_relay",
     "psrpc",
-    "turn",
+    "turn.relay_range_start",
+    "turn.relay_range_end",
     "webhook",
     "ingress",
     "sip",
@@ -761,6 +789,7 @@ pub fn ignored_because(path: &str) -> &'static str {
         "redis" | "psrpc" | "signal_relay" | "node_selector" => {
             "the nodes agree among themselves and need nothing outside the cluster"
         }
+        "turn" => "an allocation needs no port of its own",
         _ => "not supported by this version",
     }
 }

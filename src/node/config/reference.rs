@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::keys::{IGNORED, KEYS, Scope};
+use super::keys::{self, IGNORED, Scope};
 
 /// The page.
 #[must_use]
@@ -17,7 +17,7 @@ pub fn render() -> String {
          Keys marked **cluster** must be equal on all nodes: their hash is compared when a node joins.\n",
     );
     let mut section = "";
-    for key in KEYS {
+    for key in keys::all() {
         let (of, leaf) = section_of(key.path);
         if of != section || page.ends_with("joins.\n") {
             section = of;

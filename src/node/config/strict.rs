@@ -4,7 +4,7 @@
 use serde_norway::{Mapping, Value};
 
 use super::ConfigError;
-use super::keys::{IGNORED, KEYS, Shape, ignored_because};
+use super::keys::{self, IGNORED, Shape, ignored_because};
 
 /// A key of LiveKit's that has no effect here.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,7 +48,7 @@ fn walk(prefix: &str, map: &Mapping, ignored: &mut Vec<Ignored>) -> Result<(), C
                 because: ignored_because(&path),
                 path,
             });
-        } else if KEYS.iter().any(|key| key.path == path) {
+        } else if keys::all().any(|key| key.path == path) {
             // A leaf; its type is checked by the typed structures.
         } else if is_section(&path) {
             match value {
@@ -77,7 +77,7 @@ fn is_section(path: &str) -> bool {
             .strip_prefix(path)
             .is_some_and(|rest| rest.starts_with('.'))
     };
-    KEYS.iter().any(|key| is_below(key.path)) || IGNORED.iter().any(|known| is_below(known))
+    keys::all().any(|key| is_below(key.path)) || IGNORED.iter().any(|known| is_below(known))
 }
 
 /// The known key that looks most like it; `None` if nothing comes near.
@@ -85,7 +85,7 @@ fn is_section(path: &str) -> bool {
 pub fn nearest(path: &str) -> Option<String> {
     let last = |text: &str| text.rsplit('.').next().unwrap_or(text).to_owned();
     let name = last(path);
-    KEYS.iter()
+    keys::all()
         .map(|key| key.path)
         .chain(IGNORED.iter().copied())
         .map(|known| {
@@ -103,7 +103,7 @@ pub fn nearest(path: &str) -> Option<String> {
 /// `rtc.udp_port`. The second form wins.
 pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
     for prefix in ["LIVEKIT_", "FLOTILLA_"] {
-        for key in KEYS.iter().filter(|key| key.shape == Shape::Scalar) {
+        for key in keys::all().filter(|key| key.shape == Shape::Scalar) {
             let name = format!("{prefix}{}", key.path.replace('.', "_").to_uppercase());
             if let Some(text) = lookup(&name) {
                 set(root, key.path, scalar(&text));

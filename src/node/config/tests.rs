@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use super::keys::{IGNORED, KEYS};
+use super::keys::{self, IGNORED};
 use super::{Config, ConfigError, strict, value};
 
 fn load(text: &str) -> Result<Config, ConfigError> {
@@ -25,12 +25,7 @@ fn livekit_file_starts() {
     let ignored: Vec<_> = config.ignored.iter().map(|i| i.path.as_str()).collect();
     assert_eq!(
         ignored,
-        [
-            "rtc.tcp_port",
-            "rtc.use_external_ip",
-            "redis",
-            "logging.pion_level"
-        ]
+        ["rtc.use_external_ip", "redis", "logging.pion_level"]
     );
 }
 
@@ -253,7 +248,7 @@ fn hash_covers_what_must_be_equal_and_nothing_else() {
 #[test]
 fn table_names_each_key_once_and_none_is_both() {
     let mut seen = BTreeSet::new();
-    for key in KEYS {
+    for key in keys::all() {
         assert!(seen.insert(key.path), "{} twice", key.path);
         assert!(!IGNORED.contains(&key.path), "{} is also ignored", key.path);
     }
@@ -262,7 +257,7 @@ fn table_names_each_key_once_and_none_is_both() {
 #[test]
 fn every_key_of_the_table_is_read() {
     // A value of a type that no key has must be an error for each of them.
-    for key in KEYS.iter().filter(|key| key.path != "keys") {
+    for key in keys::all().filter(|key| key.path != "keys") {
         let mut root = serde_norway::Value::Null;
         let wrong = serde_norway::from_str("{a: [b]}").expect("yaml");
         strict::set(&mut root, key.path, wrong);
@@ -334,7 +329,7 @@ fn names(row: &str) -> Vec<&str> {
 fn the_table_of_limits_is_whole_and_names_what_exists() {
     let rows = table_of_limits();
     let named: BTreeSet<&str> = rows.iter().flat_map(|row| names(row)).collect();
-    for key in KEYS.iter().filter(|key| key.path.starts_with("limit.")) {
+    for key in keys::all().filter(|key| key.path.starts_with("limit.")) {
         assert!(named.contains(key.path), "{} is not in the table", key.path);
     }
     let metrics = include_str!("../telemetry.rs");
@@ -344,7 +339,7 @@ fn the_table_of_limits_is_whole_and_names_what_exists() {
         let cells: Vec<&str> = row.split(" | ").collect();
         assert_eq!(cells.len(), 4, "{row}");
         for key in names(cells[1]) {
-            let is_key = KEYS.iter().any(|known| known.path == key);
+            let is_key = keys::all().any(|known| known.path == key);
             assert!(is_key, "`{key}` is no configuration key: {row}");
         }
         for metric in names(cells[2]) {

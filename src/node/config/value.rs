@@ -1,6 +1,7 @@
 //! Values of the configuration file that YAML has no type for.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
@@ -47,6 +48,25 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         rest = &rest[end..];
     }
     Duration::try_from_secs_f64(total).ok()
+}
+
+/// IP addresses with commas between them, as LiveKit writes an IPv4 and an IPv6 one.
+#[derive(Default)]
+pub(super) struct IpList(pub(super) Vec<IpAddr>);
+
+impl<'de> Deserialize<'de> for IpList {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
+        let parse = |part: &str| {
+            part.trim()
+                .parse()
+                .map_err(|_| de::Error::custom(format!("`{part}` is not an IP address")))
+        };
+        text.split_terminator(',')
+            .map(parse)
+            .collect::<Result<_, _>>()
+            .map(Self)
+    }
 }
 
 /// One port, or the first and last of several.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::addresses::{Plan, Wanted};
 use flotilla_control::lease::Lease;
-use flotilla_media::via;
+use flotilla_media::path::Local;
 use flotilla_model::command::Command;
 use flotilla_raft::beat::beat;
 use flotilla_raft::{FeedError, Group};
@@ -189,7 +189,7 @@ impl Watcher {
     }
 
     /// The same port for each shard as that of its main socket, at another address.
-    fn open(&self, address: IpAddr, local: via::Local) -> anyhow::Result<Vec<Socket>> {
+    fn open(&self, address: IpAddr, local: Local) -> anyhow::Result<Vec<Socket>> {
         let shards = self.keeping.sessions.shards.handles().iter();
         let bound = shards.map(|shard| {
             Socket::bind_beside(SocketAddr::new(address, shard.address.port()), local)

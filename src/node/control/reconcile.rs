@@ -30,6 +30,8 @@ pub struct Reconciler {
     node: NodeId,
     shards: usize,
     links: Vec<BTreeMap<NodeId, (BootId, SocketAddr)>>,
+    /// Nodes that the shards know to be lost.
+    lost: BTreeSet<NodeId>,
     rooms: HashMap<RoomName, Told>,
 }
 
@@ -67,6 +69,7 @@ impl Reconciler {
             node,
             shards,
             links: vec![BTreeMap::new(); shards],
+            lost: BTreeSet::new(),
             rooms: HashMap::new(),
         }
     }
@@ -161,7 +164,14 @@ impl Reconciler {
     }
 
     fn links(&mut self, state: &State, orders: &mut Vec<ShardOrder>) {
+        let lost = state.all_nodes().filter(|node| node.state.is_lost());
+        let known = std::mem::replace(&mut self.lost, lost.map(|node| node.id).collect());
         for shard in 0..self.shards {
+            orders.extend(self.lost.difference(&known).map(|node| ShardOrder {
+                shard,
+                room: None,
+                command: Command::NodeLost { node: *node },
+            }));
             let wanted: BTreeMap<_, _> = state
                 .all_nodes()
                 .filter(|node| node.id != self.node)

@@ -14,7 +14,7 @@ use axum::extract::{Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use flotilla_control::nearest::nearest;
 use flotilla_model::id::UnixMillis;
 use flotilla_signal::token::{self, Claims};
@@ -47,12 +47,13 @@ struct RegionInfo {
 async fn list(
     State(shared): State<Arc<Shared>>,
     Query(client): Query<Client>,
+    Extension(source): Extension<IpAddr>,
     headers: HeaderMap,
 ) -> Response {
     if let Err(refusal) = verify(&shared, &headers) {
         return text(401, refusal);
     }
-    let regions = open_regions(&shared, &client, &headers);
+    let regions = open_regions(&shared, &client, source, &headers);
     (
         [(header::CACHE_CONTROL, "private, max-age=5")],
         Json(json!({ "regions": regions })),
@@ -64,6 +65,7 @@ async fn list(
 async fn token_source(
     State(shared): State<Arc<Shared>>,
     Query(client): Query<Client>,
+    Extension(source): Extension<IpAddr>,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
@@ -73,7 +75,10 @@ async fn token_source(
         Ok(_) => return text(401, "the token does not allow joining a room"),
         Err(refusal) => return text(401, refusal),
     }
-    let Some(best) = open_regions(&shared, &client, &headers).into_iter().next() else {
+    let Some(best) = open_regions(&shared, &client, source, &headers)
+        .into_iter()
+        .next()
+    else {
         return text(503, "no region takes participants");
     };
     let answer = json!({ "server_url": best.url, "participant_token": bearer(&headers) });
@@ -85,7 +90,12 @@ fn verify(shared: &Shared, headers: &HeaderMap) -> Result<Claims, String> {
     token::verify(bearer(headers), keys, now).map_err(|error| error.to_string())
 }
 
-fn open_regions(shared: &Shared, client: &Client, headers: &HeaderMap) -> Vec<RegionInfo> {
+fn open_regions(
+    shared: &Shared,
+    client: &Client,
+    source: IpAddr,
+    headers: &HeaderMap,
+) -> Vec<RegionInfo> {
     // A caller that lies about its address only misleads itself.
     let forwarded = || {
         headers
@@ -107,7 +117,10 @@ fn open_regions(shared: &Shared, client: &Client, headers: &HeaderMap) -> Vec<Re
     if state.regions.own.is_none() {
         return vec![info(&shared.config.region, &shared.region_url, 0)];
     }
-    let choices = nearest(&state.regions, client.address.or_else(forwarded));
+    let choices = nearest(
+        &state.regions,
+        client.address.or_else(forwarded).or(Some(source)),
+    );
     choices
         .iter()
         .map(|choice| info(choice.region.as_str(), choice.url, choice.distance_ms))

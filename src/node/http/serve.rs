@@ -13,13 +13,15 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tonic::codegen::Service as _;
 
 use super::inflate::{Compression, Inflated};
 use super::target::LongTarget;
 use crate::tcp::Port;
-use crate::tcp::stream::{Activity, Phase, Stream};
+use crate::tcp::stream::{Activity, Phase};
+use crate::telemetry::Metrics;
 
 /// How long a connection is kept for the client's next request. Longer than load balancers keep theirs
 /// (60 s), so that none sends a request into a closing connection.
@@ -31,18 +33,35 @@ const HEADERS_MAX: usize = 1024 * 1024;
 pub async fn serve(mut port: Port, router: Router, headers_max: Duration) -> Infallible {
     loop {
         let stream = port.accept().await;
-        tokio::spawn(serve_one(stream, router.clone(), headers_max));
+        let watched = (stream.activity().clone(), stream.metrics().clone());
+        tokio::spawn(serve_one(
+            Box::new(stream),
+            watched,
+            router.clone(),
+            headers_max,
+        ));
     }
 }
 
-async fn serve_one(stream: Stream, router: Router, headers_max: Duration) {
-    let (activity, metrics) = (stream.activity().clone(), stream.metrics().clone());
+/// A connection with or without TLS. It is boxed, so that the HTTP server is compiled once.
+pub trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
+
+/// Serves one connection. Each request has the client's `IpAddr` among its extensions.
+pub async fn serve_one(
+    stream: Box<dyn Io>,
+    (activity, metrics): (Arc<Activity>, Arc<Metrics>),
+    router: Router,
+    headers_max: Duration,
+) {
     let compression = Compression::default();
     let stream = Inflated::new(LongTarget::new(stream), compression.clone());
     let of_requests = activity.clone();
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         let (mut router, activity) = (router.clone(), of_requests.clone());
         request.extensions_mut().insert(compression.clone());
+        request.extensions_mut().insert(activity.client.ip());
         async move {
             activity.enter(Phase::Request);
             let response = router.call(request).await;

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use anyhow::Context as _;
 
 use super::Ports;
+use super::ports::covers;
 use crate::config::Config;
 
 /// Where a node is reached, from the configuration and the host.
@@ -17,20 +18,27 @@ pub(super) struct Addresses {
     pub(super) region_url: String,
     pub(super) relay_ip: IpAddr,
     pub(super) candidates: Vec<IpAddr>,
+    /// Those of them that never move to another node.
+    pub(super) fixed: Vec<IpAddr>,
+    pub(super) ice_tcp_port: Option<u16>,
 }
 
 impl Addresses {
     pub(super) fn of(config: &Config, ports: &Ports) -> anyhow::Result<Self> {
         let own = crate::interfaces::addresses();
-        let bound = config.media_ip;
-        let fits = |address: &IpAddr| bound.is_ipv6() || address.is_ipv4();
-        let mut candidates: Vec<IpAddr> = match config.node_ip {
-            Some(address) => vec![address],
-            None if !bound.is_unspecified() => vec![bound],
-            None => own.iter().copied().filter(fits).collect(),
-        };
+        let bound = &config.media_ips;
+        let mut candidates = config.node_ips.clone();
+        if candidates.is_empty() {
+            candidates.extend(bound.iter().filter(|ip| !ip.is_unspecified()));
+            candidates.extend(
+                own.iter()
+                    .filter(|ip| bound.iter().any(|bound| covers(*bound, **ip))),
+            );
+        }
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let reaches_loopback = bound.is_unspecified() || bound.is_loopback();
+        let reaches_loopback = bound
+            .iter()
+            .any(|ip| ip.is_unspecified() || *ip == loopback);
         if (config.loopback_candidate || candidates.is_empty())
             && reaches_loopback
             && !candidates.contains(&loopback)
@@ -41,9 +49,9 @@ impl Addresses {
             let floating = config.floating.as_ref();
             floating.is_none_or(|floating| floating.address != **address)
         };
-        let best = config
-            .node_ip
-            .or_else(|| candidates.iter().find(is_own).copied())
+        let fixed: Vec<_> = candidates.iter().filter(is_own).copied().collect();
+        let best = *fixed
+            .first()
             .context("this host has no usable address: set rtc.node_ip")?;
         let cluster_bind = ports.cluster.local_addr()?;
         let cluster_ip = if cluster_bind.ip().is_unspecified() {
@@ -51,7 +59,7 @@ impl Addresses {
         } else {
             cluster_bind.ip()
         };
-        let http_bind = ports.http[0].local_addr()?;
+        let (http_bind, ..) = ports.clients.tcp[0];
         let http_ip = if http_bind.ip().is_unspecified() {
             best
         } else {
@@ -80,6 +88,8 @@ impl Addresses {
             client_url,
             relay_ip: config.relay_ip.unwrap_or(best),
             candidates,
+            fixed,
+            ice_tcp_port: ports.clients.ice,
         })
     }
 }

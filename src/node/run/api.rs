@@ -5,11 +5,16 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
+use tracing::warn;
 
+use super::client_ports::ClientPorts;
 use super::{Admission, ClientRuntime, Region, Start, Tasks};
 use crate::admin::{self, AdminAccess, AdminContext, AdminTls};
-use crate::config::Config;
+use crate::config::{Config, TurnConfig};
+use crate::connectivity::paths::PathService;
+use crate::connectivity::turn::{TurnServer, TurnSettings};
+use crate::connectivity::{Acceptor, turn_udp};
 use crate::http;
 use crate::memory::Budget;
 use crate::session::connection::ConnectionIds;
@@ -20,13 +25,14 @@ pub(super) struct Api<'a> {
     pub(super) start: &'a Start,
     pub(super) region: &'a Region,
     pub(super) admission: &'a Admission,
+    pub(super) paths: &'a PathService,
 }
 
 impl Api<'_> {
-    /// Serves clients and metrics. Returns the addresses for clients.
-    pub(super) fn serve_http(
+    /// Serves clients and metrics. Returns the addresses of plain HTTP.
+    pub(super) fn serve_clients(
         &self,
-        (listeners, for_metrics): (Vec<TcpListener>, Option<TcpListener>),
+        (ports, for_metrics): (ClientPorts, Option<TcpListener>),
         clients: &ClientRuntime,
         tasks: &mut Tasks,
     ) -> anyhow::Result<Vec<SocketAddr>> {
@@ -49,17 +55,64 @@ impl Api<'_> {
             metrics: metrics.clone(),
             open: self.region.open.clone(),
         });
+        let acceptor = Arc::new(Acceptor {
+            router: http::router(shared),
+            shards: sessions.shards.handles().to_vec(),
+            turn: config
+                .connectivity
+                .turn
+                .as_ref()
+                .map(|turn| self.start_turn(turn, tasks)),
+            certificates: ports.certificates.clone(),
+            request_timeout: config.limit.request_timeout,
+            next_id: Default::default(),
+            metrics: metrics.clone(),
+        });
+        if !config.connectivity.certificates.is_empty() {
+            clients.spawn(tasks, ports.certificates.reload());
+        }
+        if let Some(turn) = &acceptor.turn {
+            for socket in ports.turn_udp {
+                clients.spawn(
+                    tasks,
+                    turn_udp::serve(socket, acceptor.clone(), turn.clone()),
+                );
+            }
+        }
         let mut addresses = Vec::new();
-        for listener in listeners {
-            addresses.push(listener.local_addr()?);
-            let router = http::router(shared.clone());
-            clients.spawn(tasks, admission.serve_http(listener, router));
+        for (address, listener, services) in ports.tcp {
+            addresses.extend(services.plain.http.then_some(address));
+            let serving = acceptor
+                .clone()
+                .serve(admission.for_clients(listener), services);
+            clients.spawn(tasks, async move { match serving.await {} });
         }
         if let Some(listener) = for_metrics {
             let router = http::metrics_router(metrics.clone(), config.prometheus_auth.as_ref());
             clients.spawn(tasks, admission.serve_metrics(listener, router));
         }
         Ok(addresses)
+    }
+
+    fn start_turn(&self, config: &TurnConfig, tasks: &mut Tasks) -> Arc<TurnServer> {
+        let (sessions, own) = (&self.region.sessions, self.start.addresses.fixed.clone());
+        if !own.iter().any(|ip| config.permits(*ip)) {
+            warn!(addresses = ?own, "TURN may reach no address of this node; see turn.allow_restricted_peer_cidrs");
+        }
+        let (addresses, peers) = watch::channel(Default::default());
+        tasks.spawn(
+            self.paths
+                .clone()
+                .follow(sessions.group.clone(), config.clone(), addresses),
+        );
+        TurnServer::new(TurnSettings {
+            keys: sessions.config.keys.clone(),
+            own,
+            peers,
+            per_participant: config.per_participant(),
+            places: self.admission.places.clone(),
+            metrics: self.start.metrics.clone(),
+        })
     }
 
     /// Serves operators, until the returned sender is used or dropped.
@@ -73,6 +126,7 @@ impl Api<'_> {
             node: self.start.id,
             group: sessions.group.clone(),
             mesh: sessions.hub.mesh().clone(),
+            paths: self.paths.clone(),
             media: media_stats(&sessions.shards),
             takeovers: sessions.takeovers.clone(),
         };

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use flotilla_control::lease::Lease;
 use flotilla_media::engine::EngineConfig;
 use flotilla_media::peer::dtls::Certificate;
+use flotilla_media::peer::ice::Candidate;
 use tokio::sync::mpsc;
 
 use super::{Member, Start};
 use crate::secret;
-use crate::shard::ShardEvent;
 use crate::shard::Shards;
+use crate::shard::{Order, ShardEvent};
 use crate::udp::{Socket, Waker};
 
 /// How long a client is not told that a reliable message arrived, at most, while a node that is to have it has not
@@ -33,6 +34,7 @@ impl Media {
         start: &Start,
         member: &Member,
         sockets: Vec<(Socket, Waker)>,
+        beside: Vec<(usize, Socket)>,
     ) -> anyhow::Result<Self> {
         let Start {
             config, addresses, ..
@@ -57,6 +59,17 @@ impl Media {
                 .collect(),
             [0; 32],
         );
+        if config.connectivity.force_tcp {
+            engine.candidates.clear();
+        }
+        if let Some(port) = addresses.ice_tcp_port {
+            engine.candidates.extend(
+                addresses
+                    .fixed
+                    .iter()
+                    .map(|ip| Candidate::Tcp(SocketAddr::new(*ip, port))),
+            );
+        }
         engine.fresh_certificate = Arc::new(Certificate::generate()?);
         engine.packets_per_second = config.limit.packets_per_second;
         engine.data.messages_per_second = config.limit.data_messages_per_second;
@@ -68,6 +81,10 @@ impl Media {
             engine.checkpoint_interval = MOVING_CHECKPOINT_INTERVAL;
         }
         let (shards, events) = Shards::start(sockets, &engine, &lease, &start.metrics)?;
+        for (shard, socket) in beside {
+            shards.handles()[shard].offer(Order::Open(Box::new(socket)));
+        }
+        member.paths.start(&addresses.fixed, shards.handles());
         let shards = Arc::new(shards);
         Ok(Self { shards, events })
     }

@@ -12,11 +12,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::membership::Membership;
 use super::{Founding, Start, Tasks, channels, halted, start_group};
+use crate::connectivity::paths::PathService;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::Inbound;
 use crate::mesh::enroll::Doorkeeper;
 use crate::mesh::proto::mesh_server::MeshServer;
+use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
 use crate::mesh::{Ailing, INBOUND_MAX, Mesh, MeshService, Own, ServiceConfig};
 use crate::regions::Remote;
@@ -32,6 +34,7 @@ pub(super) struct Member {
     pub(super) group: Group,
     pub(super) mesh: Mesh,
     pub(super) hub: Hub,
+    pub(super) paths: PathService,
     pub(super) ailing: Ailing,
     pub(super) secret: String,
     pub(super) certificate: Arc<Certificate>,
@@ -118,7 +121,9 @@ impl Member {
             group: group.clone(),
             mesh: mesh.clone(),
         };
-        let stop_cluster_port = serve_cluster_port(tasks, port, &channels, remote, service);
+        let paths = PathService::new(id, mesh.clone());
+        let stop_cluster_port =
+            serve_cluster_port(tasks, port, &channels, remote, (service, paths.clone()));
         tokio::select! {
             joined = member.join(&joined) => joined?,
             reason = group.stopped() => return Err(halted(&reason)),
@@ -129,6 +134,7 @@ impl Member {
             group,
             mesh,
             hub,
+            paths,
             ailing,
             secret,
             certificate,
@@ -144,7 +150,7 @@ fn serve_cluster_port(
     port: Port,
     channels: &Channels,
     remote: Remote,
-    service: MeshService,
+    (service, paths): (MeshService, PathService),
 ) -> oneshot::Sender<()> {
     let (stop, stopped) = oneshot::channel::<()>();
     let groups = Groups::from(remote.group.clone());
@@ -152,6 +158,7 @@ fn serve_cluster_port(
     let mesh = MeshServer::new(service).max_decoding_message_size(MESH_MESSAGE_MAX);
     let routes = groups.routes(channels).add_service(channels.guard(mesh));
     let routes = routes.add_service(channels.guard(regions));
+    let routes = routes.add_service(channels.guard(PathsServer::new(paths)));
     let routes = routes.into_axum_router().layer(from_fn(admit_callers));
     let channels = channels.clone();
     tasks.spawn(async move {

@@ -1,15 +1,17 @@
 //! The node's ports: opened first, so that a taken one is found before anything is written, and served with the
 //! bounds of [`crate::tcp`].
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::Router;
+use flotilla_media::path::FIXED;
 use tokio::net::TcpListener;
 use tracing::info;
 
-use crate::config::{Config, NodeLimits};
+use super::client_ports::ClientPorts;
+use crate::config::{Config, Connectivity, NodeLimits, TurnConfig};
 use crate::http;
 use crate::memory::Budget;
 use crate::tcp::places::{Bounds, Places};
@@ -19,54 +21,81 @@ use crate::udp::{Socket, Waker};
 
 /// Every port of the node, open and not served yet.
 pub(super) struct Ports {
-    pub(super) http: Vec<TcpListener>,
+    pub(super) clients: ClientPorts,
     pub(super) metrics: Option<TcpListener>,
     pub(super) cluster: TcpListener,
     pub(super) admin: TcpListener,
     pub(super) media: Vec<(Socket, Waker)>,
+    /// Further sockets, each with the number of its shard.
+    pub(super) beside: Vec<(usize, Socket)>,
 }
 
 impl Ports {
     pub(super) fn open(config: &Config) -> anyhow::Result<Self> {
-        let tcp = |key: &str, address: SocketAddr, shared| {
-            http::listen(address, shared).with_context(|| taken("TCP", key, address))
+        let tcp = |key: &str, address: SocketAddr| {
+            http::listen(address, false).with_context(|| taken("TCP", key, address))
         };
-        let mut listeners = Vec::new();
-        for address in http::addresses(&config.bind_addresses, config.port) {
-            listeners.push(tcp("port", address, false)?);
-        }
-        if let Some(port) = config.shared_port {
-            for address in http::addresses(&config.bind_addresses, port) {
-                listeners.push(tcp("shared_port", address, true)?);
-            }
-        }
-        let mut media = Vec::new();
-        for address in config.media_bind() {
-            let bound =
+        let clients = ClientPorts::open(config)?;
+        let further = further_addresses(&config.media_ips);
+        let (mut media, mut beside) = (Vec::new(), Vec::new());
+        for (shard, address) in config.media_bind().into_iter().enumerate() {
+            let (socket, waker) =
                 Socket::bind(address).with_context(|| taken("UDP", "rtc.udp_port", address))?;
-            if config.floating.is_some() {
-                bound.0.allow_beside()?;
+            if config.floating.is_some() || !further.is_empty() {
+                socket.allow_beside()?;
             }
-            media.push(bound);
+            for (ip, local) in further.iter().zip(FIXED) {
+                let address = SocketAddr::new(*ip, socket.local_address()?.port());
+                let further = Socket::bind_beside(address, local);
+                beside.push((
+                    shard,
+                    further.with_context(|| taken("UDP", "rtc.udp_port", address))?,
+                ));
+            }
+            media.push((socket, waker));
         }
         let metrics = match config.prometheus_port {
             Some(port) => {
                 let address = http::addresses(&config.bind_addresses, port)[0];
-                Some(tcp("prometheus.port", address, false)?)
+                Some(tcp("prometheus.port", address)?)
             }
             None => None,
         };
         Ok(Self {
-            http: listeners,
+            clients,
+            beside,
             metrics,
-            cluster: tcp("cluster.bind", config.cluster_bind, false)?,
-            admin: tcp("admin.bind", config.admin_bind, false)?,
+            cluster: tcp("cluster.bind", config.cluster_bind)?,
+            admin: tcp("admin.bind", config.admin_bind)?,
             media,
         })
     }
 }
 
-fn taken(kind: &str, key: &str, address: SocketAddr) -> String {
+/// The addresses that need a UDP socket beside that of the first bind address. A wildcard socket answers
+/// from the address that the route prefers, which is wrong if the host has several of that family.
+pub(super) fn further_addresses(bind: &[IpAddr]) -> Vec<IpAddr> {
+    let own = crate::interfaces::addresses();
+    let is_ambiguous = |ip: &&IpAddr| {
+        bind.iter().any(|bound| covers(*bound, **ip))
+            && own.iter().any(|other| other != *ip && other.is_ipv6() == ip.is_ipv6())
+            // A new IPv6 address cannot be bound until the kernel has checked it.
+            && std::net::UdpSocket::bind((**ip, 0)).is_ok()
+    };
+    bind[1..]
+        .iter()
+        .chain(own.iter().filter(is_ambiguous))
+        .copied()
+        .take(FIXED.len())
+        .collect()
+}
+
+/// Whether a wildcard address takes what is sent to `ip`.
+pub(super) const fn covers(bound: IpAddr, ip: IpAddr) -> bool {
+    bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4())
+}
+
+pub(super) fn taken(kind: &str, key: &str, address: SocketAddr) -> String {
     format!(
         "{kind} port {address} cannot be opened: is another process using it? \
          Stop that one, or set `{key}` to a free port"
@@ -79,8 +108,8 @@ pub(super) struct Admission {
     pub(super) memory: Budget,
     limits: NodeLimits,
     shares: Shares,
-    /// Shared by all HTTP ports.
-    places: Places,
+    /// Shared by all ports for clients.
+    pub(super) places: Places,
     metrics: Arc<Metrics>,
 }
 
@@ -88,6 +117,8 @@ impl Admission {
     /// Raises the process's limit of open files and divides it.
     pub(super) fn new(config: &Config, metrics: &Arc<Metrics>) -> Self {
         let limits = config.limit.clone();
+        let Connectivity { proxies, turn, .. } = &config.connectivity;
+        let turn_proxies = turn.as_ref().map_or(&[][..], TurnConfig::proxies);
         let shares = Shares::of(raise_handles(), limits.max_connections);
         info!(
             http = shares.http,
@@ -101,7 +132,7 @@ impl Admission {
             places: Places::new(Bounds {
                 connections: shares.http,
                 per_address: limits.max_connections_per_address,
-                proxies: limits.proxy_addresses.clone(),
+                proxies: [&limits.proxy_addresses[..], proxies, turn_proxies].concat(),
             }),
             limits,
             shares,
@@ -123,12 +154,8 @@ impl Admission {
         )
     }
 
-    pub(super) fn serve_http(
-        &self,
-        listener: TcpListener,
-        router: Router,
-    ) -> impl Future<Output = anyhow::Result<()>> + use<> {
-        self.serve(listener, "http", self.places.clone(), router)
+    pub(super) fn for_clients(&self, listener: TcpListener) -> Port {
+        self.http(listener, "http", self.places.clone())
     }
 
     pub(super) fn serve_metrics(
@@ -141,19 +168,13 @@ impl Admission {
             per_address: self.shares.metrics.div_ceil(2),
             proxies: Vec::new(),
         });
-        self.serve(listener, "metrics", places, router)
-    }
-
-    fn serve(
-        &self,
-        listener: TcpListener,
-        name: &'static str,
-        places: Places,
-        router: Router,
-    ) -> impl Future<Output = anyhow::Result<()>> + use<> {
-        let (memory, metrics) = (self.memory.clone(), self.metrics.clone());
-        let port = Port::http(listener, name, places, memory, &self.limits, metrics);
+        let port = self.http(listener, "metrics", places);
         let headers_max = self.limits.request_timeout;
         async move { match http::serve(port, router, headers_max).await {} }
+    }
+
+    fn http(&self, listener: TcpListener, name: &'static str, places: Places) -> Port {
+        let (memory, metrics) = (self.memory.clone(), self.metrics.clone());
+        Port::http(listener, name, places, memory, &self.limits, metrics)
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use flotilla_media::path::PathKind;
 use flotilla_model::cluster::{Node as NodeRecord, NodeState};
 use flotilla_model::id::NodeId;
 use flotilla_model::region::Report;
@@ -59,7 +60,7 @@ impl Region {
         } = start;
         let (group, shards) = (&member.group, media.shards);
         let sessions = Sessions::new(
-            (Arc::new(session_config(config)), write_rates(config)),
+            (Arc::new(session_config(start)), write_rates(config)),
             group.clone(),
             member.hub.clone(),
             shards.clone(),
@@ -272,8 +273,12 @@ async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> an
         set("snapshot_retries", group.health().retries);
         metrics.observe_regions(&group.state());
         let (mut totals, mut discards) = (BTreeMap::new(), BTreeMap::new());
+        let mut paths = BTreeMap::from(PathKind::NAMES.map(|name| (name, 0)));
         for shard in shards.handles() {
             if let Some(view) = shard.inspect().await {
+                for (_, path) in &view.paths {
+                    *paths.entry(path.kind.name()).or_insert(0) += 1;
+                }
                 for (what, count) in view.totals() {
                     *totals.entry(what).or_insert(0) += count;
                 }
@@ -282,7 +287,11 @@ async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> an
                 }
             }
         }
-        for (family, counts) in [(&metrics.media, totals), (&metrics.discards, discards)] {
+        for (family, counts) in [
+            (&metrics.media, totals),
+            (&metrics.discards, discards),
+            (&metrics.paths, paths),
+        ] {
             for (label, count) in counts {
                 let count = i64::try_from(count).unwrap_or(i64::MAX);
                 family.with_label_values(&[label]).set(count);
@@ -305,7 +314,8 @@ fn write_rates(config: &Config) -> WriteRates {
     }
 }
 
-fn session_config(config: &Config) -> SessionConfig {
+fn session_config(start: &Start) -> SessionConfig {
+    let config = &start.config;
     let keys = config
         .keys
         .iter()
@@ -316,6 +326,7 @@ fn session_config(config: &Config) -> SessionConfig {
     let defaults = SessionConfig::new(NodeId(config.node_id), Keys::new(keys));
     SessionConfig {
         region: config.region.clone(),
+        ice_servers: config.connectivity.ice_servers(&start.addresses.fixed),
         limits: SessionLimits {
             signal_message_bytes_max: unlimited(limit.signal_message_size_limit),
             metadata_bytes_max: unlimited(limit.max_metadata_size),

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
 use bytes::Bytes;
 use flotilla_media::command::Continuation;
+use flotilla_media::path::Local;
 use flotilla_media::peer::passage::Passage;
 use flotilla_media::peer::transport::TransportSnapshot;
-use flotilla_media::via;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid};
 use flotilla_signal::session::Keepsake;
@@ -63,7 +63,7 @@ enum Part {
 struct LentPart {
     transport: TransportSnapshot,
     passage: Vec<u8>,
-    own: via::Local,
+    own: Local,
     descriptions: (String, String),
 }
 
@@ -163,7 +163,7 @@ impl Vault {
         let part = LentPart {
             transport: lent.transport,
             passage: lent.passage.to_bytes(),
-            own: lent.passage.local(),
+            own: lent.passage.local().unwrap_or_default(),
             descriptions: lent.descriptions,
         };
         self.seal(sid, &Part::Lent(Box::new(part)), wall_ms)

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_media::command::{Command, Continuation, PeerRole};
-use flotilla_media::via;
+use flotilla_media::path::Local;
 use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
@@ -210,7 +210,7 @@ impl Sessions {
         let transport = self.vault.seal_transport(sid, standing.transport, wall);
         // Whoever is heard by the main address cannot be gone on with.
         let passage = standing.passage.and_then(|passage| {
-            let address = self.moving.address(passage.local())?;
+            let address = self.moving.address(passage.local()?)?;
             Some(self.vault.seal_passage(sid, (&passage, address), wall))
         });
         let passage = passage.unwrap_or_default();
@@ -237,7 +237,7 @@ impl Sessions {
 
     /// Goes on with everybody who is at home here without a session and whose client was heard by an
     /// address that has just moved here, where it has the number `local`. Says how many.
-    pub async fn go_on_at(self: &Arc<Self>, address: IpAddr, local: via::Local) -> usize {
+    pub async fn go_on_at(self: &Arc<Self>, address: IpAddr, local: Local) -> usize {
         let state = self.group.state();
         let here = self.config.node;
         let mut count = 0;
@@ -266,7 +266,7 @@ impl Sessions {
         &self,
         participant: &Participant,
         address: IpAddr,
-        local: via::Local,
+        local: Local,
     ) -> Vec<(Target, Continuation)> {
         let sid = &participant.sid;
         let Some(held) = self.hub.checkpoints().get(sid) else {
@@ -323,7 +323,9 @@ impl Sessions {
             return;
         }
         let (inbox, outlet) = Inbox::new();
-        shard.send(Order::Attach(key, inbox)).await;
+        shard
+            .send(Order::Attach(key, participant.sid.clone(), inbox))
+            .await;
         for order in go_on_orders(key, participant, None, continuations) {
             shard.command(order).await;
         }

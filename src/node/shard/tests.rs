@@ -3,6 +3,7 @@
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::BootId;
 
+use super::lapsed::{LATE_MAX, WAKING};
 use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -25,7 +26,9 @@ async fn after_a_panic_every_session_hears_of_it_and_a_new_engine_answers() {
     let mut outlets = Vec::new();
     for key in [1, 2] {
         let (inbox, outlet) = Inbox::new();
-        shard.send(Order::Attach(SessionKey(key), inbox)).await;
+        shard
+            .send(Order::Attach(SessionKey(key), "PA_1".into(), inbox))
+            .await;
         outlets.push(outlet);
     }
     shard.send(Order::Panic).await;

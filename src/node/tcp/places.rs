@@ -142,20 +142,22 @@ impl Places {
         let is_exempt = self.bounds.per_address == 0
             || address.is_loopback()
             || self.bounds.proxies.iter().any(|net| net.contains(address));
-        if is_exempt {
-            return None;
-        }
-        Some(match address {
-            IpAddr::V4(_) => address,
-            // One host can use all addresses of its /64 network.
-            IpAddr::V6(address) => {
-                Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into()
-            }
-        })
+        (!is_exempt).then(|| host_of(address))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The address under which a host is counted. One host can use all addresses of its /64 network.
+#[must_use]
+pub fn host_of(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(address) => {
+            Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into()
+        }
     }
 }
 
@@ -198,6 +200,11 @@ pub struct Place {
 }
 
 impl Place {
+    /// The places that it is one of.
+    pub(super) const fn among(&self) -> &Places {
+        &self.places
+    }
+
     /// The connection has a request: it keeps its place.
     pub fn keep(&self) {
         let turn = self.turn().take();

@@ -5,6 +5,8 @@
 //! connection.
 
 use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +19,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::codegen::http::Extensions;
 use tonic::transport::server::{Connected, TlsConnectInfo};
 
-use super::places::Place;
+use super::places::{Place, Refusal};
 use crate::memory::Share;
 use crate::telemetry::Metrics;
 
@@ -47,6 +49,8 @@ pub struct Patience {
 pub struct Activity {
     /// Its place among the port's connections.
     pub place: Place,
+    /// Where it comes from, or the client that a trusted proxy has named.
+    pub client: SocketAddr,
     begun: Instant,
     /// Milliseconds from `begun` until it last did something that counts.
     last: AtomicU64,
@@ -65,9 +69,10 @@ pub enum Phase {
 }
 
 impl Activity {
-    fn new(place: Place) -> Self {
+    pub(super) fn new(place: Place, client: SocketAddr) -> Self {
         Self {
             place,
+            client,
             begun: Instant::now(),
             last: AtomicU64::new(0),
             phase: AtomicU64::new(Phase::Headers as u64),
@@ -101,6 +106,10 @@ impl Activity {
         self.begun + Duration::from_millis(self.last.load(Ordering::Relaxed))
     }
 
+    async fn dismissed(self: Arc<Self>) {
+        self.place.dismissed().await;
+    }
+
     fn touch(&self) {
         let elapsed = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last.store(elapsed, Ordering::Relaxed);
@@ -129,14 +138,13 @@ pub struct Stream {
 impl Stream {
     pub(super) fn new(
         socket: TcpStream,
-        place: Place,
+        activity: Activity,
         patience: Patience,
         memory: Share,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let activity = Arc::new(Activity::new(place));
-        let own = activity.clone();
-        let dismissed = Box::pin(async move { own.place.dismissed().await });
+        let activity = Arc::new(activity);
+        let dismissed = Box::pin(activity.clone().dismissed());
         metrics
             .connections
             .with_label_values(&[patience.port])
@@ -166,6 +174,54 @@ impl Stream {
     #[must_use]
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
+    }
+
+    /// Takes the connection as one from the client that a proxy has named.
+    ///
+    /// # Errors
+    /// That client has no place. The refusal is counted.
+    pub fn count_as(&mut self, client: SocketAddr) -> Result<(), Refusal> {
+        let place = self
+            .activity
+            .place
+            .among()
+            .enter(client.ip())
+            .inspect_err(|refusal| {
+                let labels = [self.patience.port, refusal.label()];
+                self.metrics
+                    .connections_refused
+                    .with_label_values(&labels)
+                    .inc();
+            })?;
+        self.activity = Arc::new(Activity::new(place, client));
+        self.dismissed = Box::pin(self.activity.clone().dismissed());
+        Ok(())
+    }
+
+    /// The next byte, which stays unread.
+    ///
+    /// # Errors
+    /// The connection has ended.
+    pub async fn peek(&mut self) -> io::Result<u8> {
+        let mut byte = [0];
+        let peeked = std::future::poll_fn(|context| {
+            match self.socket.poll_peek(context, &mut ReadBuf::new(&mut byte)) {
+                Poll::Pending => self.poll_silence(context).map(Err),
+                ready => ready,
+            }
+        });
+        match peeked.await? {
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Ok(byte[0]),
+        }
+    }
+
+    /// The non-blocking socket, for a thread outside the runtime.
+    ///
+    /// # Errors
+    /// The process has no free handle.
+    pub fn into_socket(self) -> io::Result<std::net::TcpStream> {
+        Ok(self.socket.as_fd().try_clone_to_owned()?.into())
     }
 
     fn close(&self, reason: &'static str) -> io::Error {

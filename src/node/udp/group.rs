@@ -5,6 +5,7 @@ use std::hash::Hasher as _;
 use std::net::{IpAddr, SocketAddr};
 
 use flotilla_media::index::IdHasher;
+use flotilla_media::path::Path;
 use flotilla_media::transmit::Datagram;
 
 /// No datagram, or no group.
@@ -23,7 +24,7 @@ pub(super) struct Groups {
 /// One destination.
 #[derive(Clone, Copy)]
 pub(super) struct Group {
-    pub(super) to: SocketAddr,
+    pub(super) to: Path,
     /// Its oldest datagram.
     pub(super) first: usize,
     last: u32,
@@ -70,9 +71,9 @@ impl Groups {
     }
 
     /// Adds a datagram to the group of its destination, a new one if need be; which one.
-    fn add(&mut self, index: usize, to: SocketAddr) -> usize {
+    fn add(&mut self, index: usize, to: Path) -> usize {
         let mask = self.slots.len() - 1;
-        let mut at = hash(to) as usize & mask;
+        let mut at = hash(to.remote()) as usize & mask;
         loop {
             let slot = self.slots[at];
             if slot == NONE {
@@ -115,7 +116,8 @@ mod tests {
 
     fn datagram(port: u16) -> Datagram {
         Datagram {
-            to: SocketAddr::from(([10, 0, 0, 1], port)),
+            to: SocketAddr::from(([10, 0, 0, 1], port)).into(),
+            is_video: false,
             start: 0,
             len: 1,
         }
@@ -136,7 +138,7 @@ mod tests {
                 let chain: Vec<_> =
                     std::iter::successors(Some(group.first), |at| groups.next(*at)).collect();
                 let expected: Vec<_> = (0..500)
-                    .filter(|at| ports[*at] == group.to.port())
+                    .filter(|at| ports[*at] == group.to.remote().port())
                     .collect();
                 assert_eq!(chain, expected);
                 seen += chain.len();

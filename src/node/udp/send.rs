@@ -11,8 +11,8 @@ use std::mem::{self, MaybeUninit};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 
+use flotilla_media::path::{Local, PathKind};
 use flotilla_media::transmit::{Datagram, TransmitQueue};
-use flotilla_media::via;
 use socket2::SockAddr;
 
 use super::group::Groups;
@@ -197,7 +197,7 @@ impl Sender {
     pub(super) fn send(
         &mut self,
         socket: &UdpSocket,
-        local: via::Local,
+        local: Local,
         queue: &TransmitQueue,
         may: &dyn Fn() -> bool,
     ) -> Sent {
@@ -209,8 +209,8 @@ impl Sender {
         let mut groups = mem::take(&mut self.groups);
         groups.fill(datagrams);
         let groups_here = groups.groups().iter();
-        for group in groups_here.filter(|group| via::local(group.to) == local) {
-            let to = via::plain(group.to);
+        for group in groups_here.filter(|group| group.to.kind == PathKind::Udp(local)) {
+            let to = group.to.remote();
             let cuts = self.segments && !self.unfit.contains(&to);
             let mut at = Some(group.first);
             while let Some(first) = at {

@@ -1,5 +1,6 @@
 //! On loopback, with all that the kernel offers and with none of it.
 
+use flotilla_media::path::Path;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -244,8 +245,8 @@ fn an_address_beside_the_main_one_has_a_socket_of_its_own() {
 
     let mut queue = TransmitQueue::new(16);
     queue.push(to, b"one");
-    queue.push(via::mark(to, 3), b"two");
-    queue.push(via::mark(to, 4), b"nobody's");
+    queue.push(Path::new(to, PathKind::Udp(3)), b"two");
+    queue.push(Path::new(to, PathKind::Udp(4)), b"nobody's");
     let sent = main.send(&queue).sent + beside[0].send(&queue).sent;
     assert_eq!(sent, 2);
     let mut answers = Vec::new();

@@ -250,7 +250,7 @@ impl Live {
             }),
             other_participants: self.others(),
             server_version: config.server_version.clone(),
-            ice_servers: Vec::new(),
+            ice_servers: ice_servers(core),
             subscriber_primary,
             alternative_url: String::new(),
             client_configuration: Some(client_configuration()),
@@ -293,6 +293,14 @@ const GO_JOINS: Duration = Duration::from_millis(100);
 /// Data channels by fixed ids, from protocol 18 on.
 pub(super) fn negotiates_channels(core: &Core) -> bool {
     core.single && PROTOCOL >= 18 && core.protocol >= 18
+}
+
+/// The TURN servers, with credentials that begin now.
+pub(super) fn ice_servers(core: &Core) -> Vec<proto::IceServer> {
+    let servers = core.config.ice_servers.iter();
+    servers
+        .filter_map(|server| server.offer(&core.config.keys, &core.sid, core.wall(core.now)))
+        .collect()
 }
 
 pub(super) fn client_configuration() -> proto::ClientConfiguration {

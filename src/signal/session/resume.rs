@@ -100,7 +100,7 @@ impl Live {
         core.claims.exp = core.claims.exp.max(resuming.claims.exp);
         // Clients drop everything that comes before this.
         core.reply(Message::Reconnect(proto::ReconnectResponse {
-            ice_servers: Vec::new(),
+            ice_servers: join::ice_servers(core),
             client_configuration: Some(join::client_configuration()),
             server_info: Some(convert::server_info(&core.config)),
             last_message_seq: self.channels.last_sequence(),

@@ -58,7 +58,7 @@ fn handle(world: &mut World, engine: usize, from: SocketAddr, bytes: &mut [u8]) 
     let sent = transmits
         .datagrams()
         .iter()
-        .map(|datagram| (datagram.to, transmits.bytes(datagram).to_vec()))
+        .map(|datagram| (datagram.to.remote(), transmits.bytes(datagram).to_vec()))
         .collect();
     transmits.clear();
     (allocations, sent)

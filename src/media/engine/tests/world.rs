@@ -18,6 +18,7 @@ use rtc_dtls::extension::extension_use_srtp::SrtpProtectionProfile;
 use crate::command::{Command, Continuation, PeerId, PeerRole, Quirks, Restore, Settings};
 use crate::engine::{Engine, EngineConfig};
 use crate::event::Event;
+use crate::path::{Local, Path, PathKind};
 use crate::peer::demux::{Class, classify};
 use crate::peer::dtls::{self, Certificate, Fingerprint};
 use crate::peer::ice::{self, Credentials};
@@ -26,7 +27,6 @@ use crate::peer::sctp;
 use crate::peer::sdp::{self, Description};
 use crate::peer::srtp::{Profile, SrtpReceiver, SrtpSender, server_ends};
 use crate::peer::transport::TransportSnapshot;
-use crate::via;
 
 /// In the order of Chromium.
 const PROFILES: [SrtpProtectionProfile; 2] = [
@@ -44,7 +44,7 @@ const DTLS_PEER: SocketAddr = SocketAddr::new(
 );
 
 /// Number that an engine knows an address by that has moved to it.
-pub(super) const LOCAL_OF_MOVED: via::Local = 2;
+pub(super) const LOCAL_OF_MOVED: Local = 2;
 
 pub(super) fn engine_address(index: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1 + index as u8], 7882))
@@ -320,7 +320,7 @@ impl World {
                     continue;
                 }
                 let local = if taker == index { 0 } else { LOCAL_OF_MOVED };
-                let from = via::mark(from, local);
+                let from = Path::new(from, PathKind::Udp(local));
                 self.engines[taker].handle_datagram(self.now, from, &mut bytes);
             } else if let Some(client) = self.clients.iter_mut().find(|c| c.address == to) {
                 client.handle(self.now, &bytes);
@@ -359,7 +359,7 @@ impl World {
                 };
                 if let Some((is_rtcp, at)) = ssrc_at {
                     let ssrc = u32::from_be_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
-                    let key = (via::plain(datagram.to), is_rtcp, ssrc);
+                    let key = (datagram.to.remote(), is_rtcp, ssrc);
                     self.sent_under.entry(key).or_default().insert(index);
                 }
                 if classify(bytes) == Class::Relay && self.relay_losses > 0 {
@@ -367,7 +367,7 @@ impl World {
                     continue;
                 }
                 self.wire
-                    .push_back((due, from, via::plain(datagram.to), bytes.to_vec()));
+                    .push_back((due, from, datagram.to.remote(), bytes.to_vec()));
             }
             transmits.clear();
             while let Some(event) = engine.poll_event() {

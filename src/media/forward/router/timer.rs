@@ -14,6 +14,7 @@ use crate::event::Event;
 use crate::forward::Wire;
 use crate::forward::router::Router;
 use crate::forward::select::{lower, step_down, step_up};
+use crate::forward::subscription::NO_LAYER;
 use crate::forward::track::{RELAY_SILENT_AFTER, Track, quality_of};
 use crate::receive::nack::MISSING_MAX;
 use crate::relay::message::{
@@ -445,9 +446,30 @@ impl Router {
         }
     }
 
+    /// A peer's connection has dropped video: all its video pauses, and goes on one layer lower.
+    pub fn peer_stalled(&mut self, now: Instant, id: PeerId) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        peer.congestion.stalled(now);
+        for section in peer.sections.iter().filter(|one| one.kind == Kind::Video) {
+            let key = self.by_sid.get(&section.track);
+            if let Some(subscription) = key.and_then(|key| self.tracks[*key].subscription_mut(id)) {
+                if subscription.layer() != NO_LAYER {
+                    subscription.cap = step_down(quality_of(subscription.layer().into()));
+                }
+                subscription.set_stalled(true);
+            }
+        }
+        self.timers.hurry();
+    }
+
     /// Takes layers from subscribers whose path is full, and tries to give them back.
     fn judge_congestion(&mut self, now: Instant) {
         for (id, peer) in &mut self.peers {
+            if peer.congestion.is_stalled(now) {
+                continue;
+            }
             let mut sent = 0;
             let mut fraction_lost = 0;
             // Track with the most to give up, and the one furthest below what it wants.
@@ -457,6 +479,9 @@ impl Router {
                 let Some(&key) = self.by_sid.get(&section.track) else {
                     continue;
                 };
+                if let Some(subscription) = self.tracks[key].subscription_mut(*id) {
+                    subscription.set_stalled(false);
+                }
                 let Some((kind, subscription, bitrate)) = judged(&mut self.tracks[key], *id) else {
                     continue;
                 };

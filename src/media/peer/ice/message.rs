@@ -20,8 +20,8 @@ use rtc_stun::uattrs::UnknownAttributes;
 use rtc_stun::xoraddr::XorMappedAddress;
 
 use crate::discard::Discard;
+use crate::framing::FRAME_LEN_MAX;
 use crate::peer::contain::contain;
-use crate::via;
 
 /// Bytes of a STUN header.
 const HEADER_LEN: usize = 20;
@@ -54,6 +54,36 @@ pub fn request_ufrag(message: &[u8]) -> Option<&str> {
     None
 }
 
+/// Reads any STUN message that fills `bytes`.
+pub(crate) fn decode(bytes: &[u8]) -> Result<Message, Discard> {
+    let len = bytes.get(2..4).ok_or(Discard::Malformed)?;
+    let len = HEADER_LEN + usize::from(u16::from_be_bytes([len[0], len[1]]));
+    if len != bytes.len() || len > FRAME_LEN_MAX {
+        return Err(Discard::Malformed);
+    }
+    let message = contain("stun", || {
+        let mut message = Message::new();
+        message.unmarshal_binary(bytes).map(|()| message)
+    });
+    let message = message
+        .map_err(|_| Discard::StunRefused)?
+        .map_err(|_| Discard::Malformed)?;
+    if message.attributes.0.len() > ATTRIBUTES_MAX {
+        return Err(Discard::LimitReached);
+    }
+    Ok(message)
+}
+
+/// Whether a message has the right HMAC-SHA1 (RFC 8489 §14.5).
+pub(crate) fn is_signed_with(message: &Message, key: &[u8]) -> bool {
+    // Checking rewrites the length field in place and needs its own copy.
+    let check = || MessageIntegrity::check(&mut message.clone(), key, CRYPTO).is_ok();
+    message
+        .get(ATTR_MESSAGE_INTEGRITY)
+        .is_ok_and(|hmac| hmac.len() == 20)
+        && contain("stun", check) == Ok(true)
+}
+
 /// What a signed request is.
 pub(super) enum Verdict {
     /// A connectivity check.
@@ -75,25 +105,14 @@ pub(super) struct Request {
 impl Request {
     /// Reads a binding request with all that ICE demands of it.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, Discard> {
-        let len = bytes.get(2..4).ok_or(Discard::Malformed)?;
-        let len = HEADER_LEN + usize::from(u16::from_be_bytes([len[0], len[1]]));
-        if len != bytes.len() || len > MESSAGE_LEN_MAX {
+        if bytes.len() > MESSAGE_LEN_MAX {
             return Err(Discard::Malformed);
         }
-        let message = contain("stun", || {
-            let mut message = Message::new();
-            message.unmarshal_binary(bytes).map(|()| message)
-        });
-        let message = message
-            .map_err(|_| Discard::StunRefused)?
-            .map_err(|_| Discard::Malformed)?;
+        let message = decode(bytes)?;
         if message.typ != BINDING_REQUEST {
             return Err(Discard::StunRefused);
         }
         let attributes = &message.attributes.0;
-        if attributes.len() > ATTRIBUTES_MAX {
-            return Err(Discard::LimitReached);
-        }
         // The fingerprint is the last attribute and the signature stands before it.
         let last_is = |back: usize, wanted: AttrType| {
             let at = attributes.len().checked_sub(back);
@@ -121,14 +140,9 @@ impl Request {
 
     /// Checks the signature, then says what the request is.
     pub(super) fn verify(&self, pwd: &str) -> Result<Verdict, Discard> {
-        // Checking rewrites the length field in place and needs its own copy.
-        let mut message = self.message.clone();
-        let verified = contain("stun", || {
-            MessageIntegrity::check(&mut message, pwd.as_bytes(), CRYPTO)
-        });
-        verified
-            .map_err(|_| Discard::StunRefused)?
-            .map_err(|_| Discard::StunRefused)?;
+        if !is_signed_with(&self.message, pwd.as_bytes()) {
+            return Err(Discard::StunRefused);
+        }
 
         let known = [
             ATTR_USERNAME,
@@ -167,7 +181,6 @@ impl Request {
 
     /// The answer to a check: the address it came from.
     pub(super) fn success(&self, from: SocketAddr, pwd: &str) -> Result<Bytes, Discard> {
-        let from = via::plain(from);
         let mapped = XorMappedAddress {
             ip: from.ip(),
             port: from.port(),

@@ -17,6 +17,7 @@ use rtc_stun::message::{
 use rtc_stun::xoraddr::XorMappedAddress;
 
 use super::*;
+use crate::path::PathKind;
 
 /// A connectivity check as a client makes it.
 pub(crate) struct Check<'a> {
@@ -79,8 +80,8 @@ impl<'a> Check<'a> {
     }
 }
 
-fn address(port: u16) -> SocketAddr {
-    SocketAddr::from(([192, 0, 2, 7], port))
+fn address(port: u16) -> Path {
+    SocketAddr::from(([192, 0, 2, 7], port)).into()
 }
 
 fn agent(now: Instant) -> (IceAgent, Credentials, ChaCha8Rng) {
@@ -91,7 +92,7 @@ fn agent(now: Instant) -> (IceAgent, Credentials, ChaCha8Rng) {
     (agent, local, rng)
 }
 
-fn answer(agent: &mut IceAgent, to: SocketAddr) -> Message {
+fn answer(agent: &mut IceAgent, to: Path) -> Message {
     let (destination, bytes) = agent.poll_transmit().expect("answered");
     assert_eq!(destination, to);
     let mut message = Message::new();
@@ -106,7 +107,10 @@ fn a_check_is_answered_with_its_address() {
     let (mut agent, local, _) = agent(now);
     for from in [
         address(5000),
-        "[2001:db8::1]:6000".parse().expect("address"),
+        "[2001:db8::1]:6000"
+            .parse::<SocketAddr>()
+            .expect("address")
+            .into(),
     ] {
         agent
             .handle(now, from, &Check::new(&local, false).bytes())
@@ -116,7 +120,10 @@ fn a_check_is_answered_with_its_address() {
         assert_eq!(message.transaction_id.0, [7; 12]);
         let mut mapped = XorMappedAddress::default();
         mapped.get_from(&message).expect("has the address");
-        assert_eq!((mapped.ip, mapped.port), (from.ip(), from.port()));
+        assert_eq!(
+            (mapped.ip, mapped.port),
+            (from.remote().ip(), from.remote().port())
+        );
         MessageIntegrity::check(&mut message, local.pwd.as_bytes(), &AwsLcRsCrypto)
             .expect("signed");
     }
@@ -334,10 +341,13 @@ fn ufrag_is_read_from_a_request_alone() {
 #[test]
 fn candidates_are_in_order_of_preference() {
     assert_eq!(
-        candidate(0, address(7882)),
+        candidate(0, Candidate::Udp(address(7882).remote())),
         "candidate:3221225991 1 udp 2130706431 192.0.2.7 7882 typ host"
     );
-    let second = candidate(1, "[2001:db8::1]:7882".parse().expect("address"));
+    let second = candidate(
+        1,
+        Candidate::Udp("[2001:db8::1]:7882".parse().expect("address")),
+    );
     assert!(
         second.ends_with(" 1 udp 2130706175 2001:db8::1 7882 typ host"),
         "{second}"
@@ -379,16 +389,16 @@ fn an_agent_goes_on_where_another_was() {
     let credentials = before.local().clone();
     let check = Check::new(&credentials, true).bytes();
     before
-        .handle(now, via::mark(client, 1), &check)
+        .handle(now, Path::new(client, PathKind::Udp(1)), &check)
         .expect("valid");
     let passage = before.passage().expect("a path");
-    assert_eq!((passage.client, passage.local), (client, 1));
+    assert_eq!((passage.client, passage.local()), (client, Some(1)));
 
     // At the other node the address has another number.
     let mut after = IceAgent::go_on(now, timeouts, &passage.heard_by(3));
-    let heard = via::mark(client, 3);
+    let heard = Path::new(client, PathKind::Udp(3));
     assert_eq!(after.remote(), Some(heard));
-    assert!(after.knows(heard) && !after.knows(client));
+    assert!(after.knows(heard) && !after.knows(client.into()));
     assert_eq!(
         after.ufrags().collect::<Vec<_>>(),
         [credentials.ufrag.as_str()]

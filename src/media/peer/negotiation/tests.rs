@@ -10,6 +10,7 @@ use rand::SeedableRng as _;
 use rand_chacha::ChaCha12Rng;
 
 use super::*;
+use crate::peer::ice::Candidate;
 use crate::peer::sdp::tests::{captures, mutate};
 use crate::peer::sdp::{self, Description};
 
@@ -23,10 +24,10 @@ struct Bench {
     negotiation: Negotiation,
 }
 
-const CANDIDATES: [SocketAddr; 1] = [SocketAddr::new(
+const CANDIDATES: [Candidate; 1] = [Candidate::Udp(SocketAddr::new(
     std::net::IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)),
     7882,
-)];
+))];
 
 fn local() -> Local<'static> {
     Local {

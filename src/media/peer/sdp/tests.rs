@@ -389,7 +389,7 @@ fn what_is_written_can_be_read_again() {
         fingerprint: Fingerprint([0xa5; 32]),
         setup: Setup::ActPass,
         allows_mixed: true,
-        candidates: &candidates,
+        candidates: &candidates.map(crate::peer::ice::Candidate::Udp),
         sections,
     });
     assert_eq!(text.matches("a=candidate:").count(), 2);

@@ -4,13 +4,12 @@
 //! section whose transport serves the bundle, followed by `a=end-of-candidates`.
 
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 
 use super::codec::Accepted;
 use super::extension::Extension;
 use super::{Direction, Media, Msid, Setup};
 use crate::peer::dtls::Fingerprint;
-use crate::peer::ice::candidate;
+use crate::peer::ice::{Candidate, candidate};
 
 /// A description to be written.
 #[derive(Debug)]
@@ -30,7 +29,7 @@ pub struct Outgoing<'a> {
     /// Whether to say `a=extmap-allow-mixed`: in offers, and in answers to offers that do.
     pub allows_mixed: bool,
     /// Where the engine can be reached, best first.
-    pub candidates: &'a [SocketAddr],
+    pub candidates: &'a [Candidate],
     /// Media sections, in order.
     pub sections: Vec<OutgoingSection>,
 }
@@ -173,7 +172,7 @@ fn write_transport(
     text: &mut String,
     outgoing: &Outgoing<'_>,
     mid: &str,
-    candidates: Option<&[SocketAddr]>,
+    candidates: Option<&[Candidate]>,
 ) {
     line(text, format_args!("c=IN IP4 0.0.0.0"));
     line(text, format_args!("a=mid:{mid}"));

@@ -36,13 +36,13 @@ fn plan_fingerprint() -> Fingerprint {
     config(ChannelPlan::Server).certificate.fingerprint()
 }
 
-fn address(port: u16) -> SocketAddr {
-    SocketAddr::from(([192, 0, 2, 7], port))
+fn address(port: u16) -> Path {
+    std::net::SocketAddr::from(([192, 0, 2, 7], port)).into()
 }
 
 /// A browser.
 struct Client {
-    address: SocketAddr,
+    address: Path,
     server: Credentials,
     dtls: dtls::tests::Client,
     sctp: Option<sctp::tests::Client>,
@@ -57,7 +57,7 @@ struct Call {
     server: Transport,
     loss: f64,
     rng: ChaCha8Rng,
-    wire: VecDeque<(Instant, bool, SocketAddr, Bytes)>,
+    wire: VecDeque<(Instant, bool, Path, Bytes)>,
     events: Vec<TransportEvent>,
     opened: Vec<Channel>,
     received: Vec<(Channel, Bytes)>,
@@ -139,7 +139,7 @@ impl Call {
         }
     }
 
-    fn deliver(&mut self, to_server: bool, address: SocketAddr, datagram: &[u8]) {
+    fn deliver(&mut self, to_server: bool, address: Path, datagram: &[u8]) {
         let now = self.now;
         match (classify(datagram), to_server) {
             (Class::Stun, true) => {

@@ -366,6 +366,10 @@ fn room(room: &proto::Room) -> Value {
 }
 
 fn participant(participant: &proto::Participant) -> Value {
+    let paths = participant
+        .paths
+        .iter()
+        .map(|path| json!({ "kind": path.kind, "address": path.address }));
     json!({
         "identity": participant.identity,
         "sid": participant.sid,
@@ -382,6 +386,7 @@ fn participant(participant: &proto::Participant) -> Value {
         "tracks": participant.tracks,
         "home": participant.home,
         "epoch": participant.epoch,
+        "paths": paths.collect::<Vec<_>>(),
         "client": {
             "sdk": participant.client_sdk,
             "version": participant.client_version,

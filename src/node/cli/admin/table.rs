@@ -264,9 +264,11 @@ pub(super) fn room(
 
 pub(super) fn participants(participants: &[proto::Participant]) -> String {
     let mut table = table(&[
-        "identity", "name", "sid", "state", "node", "epoch", "tracks", "client", "joined",
+        "identity", "name", "sid", "state", "node", "epoch", "path", "tracks", "client", "joined",
     ]);
     for participant in participants {
+        let mut paths: Vec<_> = participant.paths.iter().map(|path| &*path.kind).collect();
+        paths.dedup();
         row(
             &mut table,
             vec![
@@ -276,6 +278,7 @@ pub(super) fn participants(participants: &[proto::Participant]) -> String {
                 name(participant.state().as_str_name(), "PARTICIPANT_STATE_"),
                 participant.home.to_string(),
                 participant.epoch.to_string(),
+                paths.join(", "),
                 participant.tracks.len().to_string(),
                 format!(
                     "{} {}",

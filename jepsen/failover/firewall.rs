@@ -1,0 +1,71 @@
+//! Clients without UDP: the firewall before them, and the settings of the nodes for them.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+use serde_json::{Value, json};
+use testkit::cluster::{Place, merge, wait};
+
+use super::stage::{LIVE_MAX, ROOM, Stage};
+use crate::lab::load;
+
+/// A path, named as the admin API names it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum MediaPath {
+    /// ICE over TCP.
+    Tcp,
+    /// TURN over TCP.
+    TurnTcp,
+    /// TURN over TLS. Only Chromium trusts the certificate.
+    TurnTls,
+}
+
+impl MediaPath {
+    /// The settings of all nodes. The certificate goes into the clients' home folder.
+    pub(super) fn settings(self, places: &mut [Place], home: &Path) -> Result<Value> {
+        let mut turn = json!({ "enabled": true, "domain": "node1.test", "allow_restricted_peer_cidrs": ["10.0.0.0/8"] });
+        match self {
+            Self::Tcp => return Ok(json!({})),
+            Self::TurnTcp => turn["tcp_port"] = json!(443),
+            Self::TurnTls => turn["tls_port"] = json!(443),
+        }
+        let (mut hosts, mut names) = ("127.0.0.1 localhost\n".to_owned(), Vec::new());
+        for (id, place) in (1..).zip(places) {
+            let name = format!("node{id}.test");
+            // Chromium asks for the name with a final dot first.
+            hosts += &format!("{} {name} {name}.\n", place.address);
+            names.push(format!("DNS:{name}"));
+            place
+                .environment
+                .push(("FLOTILLA_TURN_DOMAIN".to_owned(), name));
+        }
+        std::fs::write(home.join("hosts"), hosts)?;
+        merge(&mut turn, &testkit::tls::issue(home, &names.join(","))?);
+        Ok(json!({ "turn": turn }))
+    }
+
+    /// Drops the packets of better paths without an answer.
+    pub(super) fn enforce(self, stage: &Stage) -> Result<()> {
+        let tcp = if self == Self::Tcp { "accept" } else { "drop" };
+        let rule = "add rule bridge chaos between iifname \"c*\"";
+        load(
+            &stage.names.switch(),
+            &format!("{rule} meta l4proto udp drop\n{rule} tcp dport 7881 {tcp}"),
+        )
+    }
+
+    /// Waits until the nodes say that every client is on this path.
+    pub(super) fn confirm(self, stage: &Stage) -> Result<()> {
+        let kind = self.to_possible_value().context("a name")?;
+        tokio::task::block_in_place(|| {
+            wait(LIVE_MAX, "all clients are on the path", || {
+                let listed = stage.cluster.admin(&["participants", ROOM])?;
+                let all = listed["participants"].as_array().context("a list")?;
+                Ok(all
+                    .iter()
+                    .all(|one| one["paths"][0]["kind"] == kind.get_name()))
+            })
+        })
+    }
+}

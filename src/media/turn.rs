@@ -1,0 +1,479 @@
+//! The TURN server's side of one client (RFC 8656), for peers that are media addresses of this cluster.
+//!
+//! ```text
+//! message ─► TurnSession ─┬─ Reply ─► client
+//!                         └─ Data ──► an engine, as a datagram on a path
+//! ```
+//! The relayed address is only a name: no socket has it, and nothing is ever sent from it. The shell owns
+//! the session, and answers its questions as the [`Authority`].
+
+mod message;
+#[cfg(test)]
+mod tests;
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use rtc_stun::attributes::{
+    ATTR_EVEN_PORT, ATTR_NONCE, ATTR_REALM, ATTR_REQUESTED_ADDRESS_FAMILY, ATTR_RESERVATION_TOKEN,
+    ATTR_USERNAME,
+};
+use rtc_stun::message::{
+    CLASS_REQUEST, METHOD_ALLOCATE, METHOD_BINDING, METHOD_CHANNEL_BIND, METHOD_CREATE_PERMISSION,
+    METHOD_REFRESH, TransactionId,
+};
+use rtc_stun::textattrs::TextAttribute;
+use rtc_stun::uattrs::UnknownAttributes;
+use rtc_stun::xoraddr::XorMappedAddress;
+use rtc_turn::proto::channum::ChannelNumber;
+use rtc_turn::proto::lifetime::{DEFAULT_LIFETIME, Lifetime};
+use rtc_turn::proto::relayaddr::RelayedAddress;
+use rtc_turn::proto::reqtrans::RequestedTransport;
+use rtc_turn::proto::{PROTO_UDP, send_indication};
+
+use crate::framing::write_prefixed;
+use crate::path::{Carrier, ConnectionId, Path, PathKind, TURN};
+pub use message::TurnError;
+use message::{Attributes, TurnMessage};
+
+/// The realm of LiveKit's credentials.
+pub const REALM: &str = "livekit";
+/// RFC 8656 §9.
+const PERMISSION_LIFETIME: Duration = Duration::from_secs(300);
+/// RFC 8656 §12.
+const CHANNEL_LIFETIME: Duration = Duration::from_secs(600);
+/// Peers of one allocation, and its permissions.
+const PEERS_MAX: usize = (*TURN.end() - *TURN.start()) as usize + 1;
+/// Requests of one client that are answered in a second.
+const REQUESTS_MAX: u32 = 100;
+
+/// What a user name stands for.
+pub struct User {
+    /// Its password.
+    pub password: String,
+    /// It can keep an allocation that is in use, but gets no new one.
+    pub has_expired: bool,
+}
+
+/// The node's answers to a session.
+pub trait Authority {
+    /// `None` if the name is not one of this cluster.
+    fn user(&self, name: &str) -> Option<User>;
+    /// A relayed address, of the family that the client may have asked for.
+    ///
+    /// # Errors
+    /// A quota is reached, or the node has no such address.
+    fn allocate(&mut self, name: &str, is_ipv6: Option<bool>) -> Result<SocketAddr, TurnError>;
+    /// Whether clients may reach a host, or one of its ports.
+    fn permits(&self, ip: IpAddr, port: Option<u16>) -> bool;
+}
+
+/// What a client's message leads to.
+#[derive(PartialEq, Eq, Debug)]
+pub enum TurnOutput {
+    /// An answer for the client, and the error that it tells.
+    Reply(Vec<u8>, Option<TurnError>),
+    /// A datagram for an engine.
+    Data {
+        /// Its path, for the answers.
+        from: Path,
+        /// The media address.
+        to: SocketAddr,
+        /// Its place in the message.
+        payload: Range<usize>,
+    },
+    /// Nothing is sent.
+    Discard(TurnError),
+}
+
+/// One 5-tuple (RFC 8656 §2). It has at most one allocation in its life.
+pub struct TurnSession {
+    connection: ConnectionId,
+    client: SocketAddr,
+    carrier: Carrier,
+    nonce: String,
+    allocation: Option<Allocation>,
+    /// The end of the present second, and the requests in it.
+    requests: Option<(Instant, u32)>,
+}
+
+struct Allocation {
+    user: String,
+    relayed: SocketAddr,
+    transaction: TransactionId,
+    until: Instant,
+    /// Datagrams for the client so far.
+    sent: u64,
+    /// When the last one was sent.
+    used_at: Instant,
+    permissions: Vec<(IpAddr, Instant)>,
+    peers: Vec<TurnPeer>,
+}
+
+struct TurnPeer {
+    address: SocketAddr,
+    channel: Option<(u16, Instant)>,
+}
+
+impl TurnSession {
+    /// A session without an allocation. `nonce` must be unpredictable, and differ between clients.
+    #[must_use]
+    pub const fn new(
+        connection: ConnectionId,
+        client: SocketAddr,
+        carrier: Carrier,
+        nonce: String,
+    ) -> Self {
+        Self {
+            connection,
+            client,
+            carrier,
+            nonce,
+            allocation: None,
+            requests: None,
+        }
+    }
+
+    /// When the allocation ends unless it is refreshed; `None` before there is one.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.allocation.as_ref().map(|allocation| allocation.until)
+    }
+
+    /// The paths to the allocation's peers.
+    pub fn paths(&self) -> impl Iterator<Item = Path> {
+        self.allocation.iter().flat_map(move |allocation| {
+            (0..allocation.peers.len()).map(move |peer| {
+                let (connection, carrier, peer) = (self.connection, self.carrier, peer as u8);
+                Path::new(
+                    allocation.relayed,
+                    PathKind::Turn {
+                        connection,
+                        peer,
+                        carrier,
+                    },
+                )
+            })
+        })
+    }
+
+    /// Takes one STUN or ChannelData message.
+    pub fn handle(
+        &mut self,
+        now: Instant,
+        bytes: &[u8],
+        authority: &mut impl Authority,
+    ) -> TurnOutput {
+        let output = match *bytes {
+            [first @ 0x40..0x80, second, high, low, ref rest @ ..] => {
+                let len = usize::from(u16::from_be_bytes([high, low]));
+                if len > rest.len() {
+                    return TurnOutput::Discard(TurnError::Malformed);
+                }
+                self.handle_channel_data(now, u16::from_be_bytes([first, second]), 4..4 + len)
+            }
+            _ => self.handle_stun(now, bytes, authority),
+        };
+        output.unwrap_or_else(TurnOutput::Discard)
+    }
+
+    /// Appends a peer's datagram as ChannelData or as a Data indication; nothing without a permission.
+    pub fn write(&mut self, now: Instant, peer: u8, datagram: &[u8], out: &mut Vec<u8>) {
+        let is_padded = self.carrier != Carrier::Udp;
+        let Ok(allocation) = self.allocation(now) else {
+            return;
+        };
+        allocation.sent += 1;
+        allocation.used_at = now;
+        let peer = allocation.peers.get(usize::from(peer));
+        let Some(peer) = peer.filter(|peer| allocation.permits(now, peer.address)) else {
+            return;
+        };
+        let Some(channel) = peer.channel(now) else {
+            let mut id = allocation.transaction;
+            id.0[4..].copy_from_slice(&allocation.sent.to_be_bytes());
+            return out.extend(message::data_indication(id, peer.address, datagram));
+        };
+        out.extend_from_slice(&channel.to_be_bytes());
+        write_prefixed(datagram, out);
+        if is_padded {
+            out.resize(out.len() + datagram.len().wrapping_neg() % 4, 0);
+        }
+    }
+
+    fn allocation(&mut self, now: Instant) -> Result<&mut Allocation, TurnError> {
+        let live = self.allocation.as_mut().filter(|one| now < one.until);
+        live.ok_or(TurnError::AllocationMismatch)
+    }
+
+    fn handle_channel_data(
+        &mut self,
+        now: Instant,
+        channel: u16,
+        payload: Range<usize>,
+    ) -> Result<TurnOutput, TurnError> {
+        let mut peers = self.allocation(now)?.peers.iter();
+        let peer = peers.position(|peer| peer.channel(now) == Some(channel));
+        self.data(now, peer.ok_or(TurnError::ForbiddenPeer)?, payload)
+    }
+
+    fn data(
+        &mut self,
+        now: Instant,
+        peer: usize,
+        payload: Range<usize>,
+    ) -> Result<TurnOutput, TurnError> {
+        let allocation = self.allocation(now)?;
+        let to = allocation.peers[peer].address;
+        let is_permitted = allocation.permits(now, to);
+        let from = self.paths().nth(peer).filter(|_| is_permitted);
+        Ok(TurnOutput::Data {
+            from: from.ok_or(TurnError::ForbiddenPeer)?,
+            to,
+            payload,
+        })
+    }
+
+    fn handle_stun(
+        &mut self,
+        now: Instant,
+        bytes: &[u8],
+        authority: &mut impl Authority,
+    ) -> Result<TurnOutput, TurnError> {
+        let message = TurnMessage::parse(bytes)?;
+        if message.kind() == send_indication() && message.unknown().is_empty() {
+            let peer = self.allocation(now)?.peer(message.peers()?[0], authority)?;
+            return self.data(now, peer, message.data()?);
+        }
+        if message.kind().class != CLASS_REQUEST {
+            return Err(TurnError::Malformed);
+        }
+        self.requests.take_if(|(end, _)| *end <= now);
+        let (_, count) = self
+            .requests
+            .get_or_insert((now + Duration::from_secs(1), 0));
+        *count += 1;
+        if *count > REQUESTS_MAX {
+            return Err(TurnError::TooManyRequests);
+        }
+        let mut key = None;
+        let (attributes, error) = match self.answer(now, &message, authority, &mut key) {
+            Ok(attributes) => (attributes, None),
+            Err(error) => (self.details(error, &message), Some(error)),
+        };
+        Ok(TurnOutput::Reply(
+            message.reply(error, attributes, key),
+            error,
+        ))
+    }
+
+    fn details(&self, error: TurnError, message: &TurnMessage) -> Attributes {
+        match error {
+            TurnError::Challenge | TurnError::StaleNonce => vec![
+                Box::new(TextAttribute::new(ATTR_REALM, REALM.to_owned())),
+                Box::new(TextAttribute::new(ATTR_NONCE, self.nonce.clone())),
+            ],
+            TurnError::UnknownAttribute => vec![Box::new(UnknownAttributes(message.unknown()))],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Sets `key` once the request is authenticated (RFC 8489 §9.2.4).
+    fn answer(
+        &mut self,
+        now: Instant,
+        message: &TurnMessage,
+        authority: &mut impl Authority,
+        key: &mut Option<Vec<u8>>,
+    ) -> Result<Attributes, TurnError> {
+        let mapped = Box::new(XorMappedAddress {
+            ip: self.client.ip(),
+            port: self.client.port(),
+        });
+        let method = message.kind().method;
+        if method == METHOD_BINDING {
+            return Ok(vec![mapped]);
+        }
+        if !message.is_signed() {
+            return Err(TurnError::Challenge);
+        }
+        let name = message.text(ATTR_USERNAME)?;
+        if message.text(ATTR_NONCE)? != self.nonce {
+            return Err(TurnError::StaleNonce);
+        }
+        let user = authority.user(name).ok_or(TurnError::BadCredentials)?;
+        *key = Some(message.verify(name, user.password)?);
+        if !message.unknown().is_empty() {
+            return Err(TurnError::UnknownAttribute);
+        }
+        let has_expired = user.has_expired;
+        if method == METHOD_ALLOCATE {
+            if has_expired {
+                return Err(TurnError::ExpiredCredentials);
+            }
+            let relayed = self.allocate(now, name, message, authority)?;
+            let relayed = Box::new(RelayedAddress {
+                ip: relayed.ip(),
+                port: relayed.port(),
+            });
+            return Ok(vec![relayed, Box::new(Lifetime(DEFAULT_LIFETIME)), mapped]);
+        }
+        let allocation = self.allocation(now)?;
+        if allocation.user != name {
+            return Err(TurnError::OtherUser);
+        }
+        match method {
+            METHOD_REFRESH => return allocation.refresh(now, message, has_expired),
+            METHOD_CREATE_PERMISSION => allocation.permit(now, &message.peers()?, authority)?,
+            METHOD_CHANNEL_BIND => allocation.bind(now, message, authority)?,
+            _ => return Err(TurnError::Malformed),
+        }
+        Ok(Vec::new())
+    }
+
+    /// RFC 8656 §7.2. The longest lifetime is the default one.
+    fn allocate(
+        &mut self,
+        now: Instant,
+        name: &str,
+        message: &TurnMessage,
+        authority: &mut impl Authority,
+    ) -> Result<SocketAddr, TurnError> {
+        if let Some(known) = &self.allocation {
+            let is_repeated = known.transaction == message.id() && now < known.until;
+            return is_repeated
+                .then_some(known.relayed)
+                .ok_or(TurnError::AllocationMismatch);
+        }
+        if message.get::<RequestedTransport>()?.protocol != PROTO_UDP {
+            return Err(TurnError::UnsupportedTransport);
+        }
+        if message
+            .value(ATTR_EVEN_PORT)
+            .or(message.value(ATTR_RESERVATION_TOKEN))
+            .is_some()
+        {
+            return Err(TurnError::NoCapacity);
+        }
+        let is_ipv6 = match message.value(ATTR_REQUESTED_ADDRESS_FAMILY) {
+            None => None,
+            Some([family @ (1 | 2), ..]) => Some(*family == 2),
+            Some(_) => return Err(TurnError::UnsupportedFamily),
+        };
+        let relayed = authority.allocate(name, is_ipv6)?;
+        self.allocation = Some(Allocation {
+            user: name.to_owned(),
+            relayed,
+            transaction: message.id(),
+            until: now + DEFAULT_LIFETIME,
+            sent: 0,
+            used_at: now,
+            permissions: Vec::new(),
+            peers: Vec::new(),
+        });
+        Ok(relayed)
+    }
+}
+
+impl Allocation {
+    /// RFC 8656 §8.2. With expired credentials, an allocation lives only while an engine sends to it.
+    fn refresh(
+        &mut self,
+        now: Instant,
+        message: &TurnMessage,
+        has_expired: bool,
+    ) -> Result<Attributes, TurnError> {
+        let lifetime = match message.get() {
+            Ok(Lifetime(Duration::ZERO)) => Duration::ZERO,
+            _ if has_expired && self.used_at + DEFAULT_LIFETIME <= now => {
+                return Err(TurnError::ExpiredCredentials);
+            }
+            _ => DEFAULT_LIFETIME,
+        };
+        self.until = now + lifetime;
+        Ok(vec![Box::new(Lifetime(lifetime))])
+    }
+
+    fn permits(&self, now: Instant, peer: SocketAddr) -> bool {
+        self.permissions
+            .iter()
+            .any(|(ip, until)| *ip == peer.ip() && now < *until)
+    }
+
+    /// RFC 8656 §10.2: all of them, or none.
+    fn permit(
+        &mut self,
+        now: Instant,
+        peers: &[SocketAddr],
+        authority: &impl Authority,
+    ) -> Result<(), TurnError> {
+        let mut permissions = self.permissions.clone();
+        for peer in peers {
+            if peer.is_ipv6() != self.relayed.is_ipv6() {
+                return Err(TurnError::PeerFamily);
+            }
+            if !authority.permits(peer.ip(), None) {
+                return Err(TurnError::ForbiddenPeer);
+            }
+            permissions.retain(|(ip, until)| *ip != peer.ip() && now < *until);
+            permissions.push((peer.ip(), now + PERMISSION_LIFETIME));
+        }
+        if permissions.len() > PEERS_MAX {
+            return Err(TurnError::NoCapacity);
+        }
+        self.permissions = permissions;
+        Ok(())
+    }
+
+    /// RFC 8656 §12.2.
+    fn bind(
+        &mut self,
+        now: Instant,
+        message: &TurnMessage,
+        authority: &impl Authority,
+    ) -> Result<(), TurnError> {
+        let (channel, address) = (message.get::<ChannelNumber>()?, message.peers()?[0]);
+        let conflicts = self.peers.iter().any(|peer| {
+            peer.channel(now)
+                .is_some_and(|bound| (bound == channel.0) != (peer.address == address))
+        });
+        if conflicts || !channel.valid() {
+            return Err(TurnError::Malformed);
+        }
+        let peer = self.peer(address, authority)?;
+        self.permit(now, &[address], authority)?;
+        self.peers[peer].channel = Some((channel.0, now + CHANNEL_LIFETIME));
+        Ok(())
+    }
+
+    /// A peer keeps its index, because paths contain it.
+    fn peer(
+        &mut self,
+        address: SocketAddr,
+        authority: &impl Authority,
+    ) -> Result<usize, TurnError> {
+        if !authority.permits(address.ip(), Some(address.port())) {
+            return Err(TurnError::ForbiddenPeer);
+        }
+        match self.peers.iter().position(|peer| peer.address == address) {
+            Some(known) => Ok(known),
+            None if self.peers.len() == PEERS_MAX => Err(TurnError::NoCapacity),
+            None => {
+                self.peers.push(TurnPeer {
+                    address,
+                    channel: None,
+                });
+                Ok(self.peers.len() - 1)
+            }
+        }
+    }
+}
+
+impl TurnPeer {
+    fn channel(&self, now: Instant) -> Option<u16> {
+        self.channel
+            .filter(|(_, until)| now < *until)
+            .map(|(number, _)| number)
+    }
+}

@@ -1,0 +1,115 @@
+//! The keys `tls.*` and `turn.*`.
+
+use super::{Key, list, node};
+
+pub(super) const KEYS: &[Key] = &[
+    node(
+        "tls.port",
+        "port",
+        "443 with `tls.cert_file`, else off",
+        "HTTPS and secure WebSocket. It may be the port of TURN and of `rtc.tcp_port`. 0: off.",
+    ),
+    node(
+        "tls.cert_file",
+        "path",
+        "none",
+        "PEM certificate chain for clients. A changed file is in use within two seconds. A client that asks for another name is refused.",
+    ),
+    node(
+        "tls.key_file",
+        "path",
+        "none",
+        "PEM private key of that certificate.",
+    ),
+    node(
+        "turn.enabled",
+        "true or false",
+        "false",
+        "The embedded TURN server. It reaches only this cluster's media ports. See docs/connectivity.md.",
+    ),
+    node(
+        "turn.udp_port",
+        "port",
+        "off",
+        "TURN over UDP, usually 3478 or 443.",
+    ),
+    node(
+        "turn.tcp_port",
+        "port",
+        "off",
+        "TURN over TCP without TLS: 80, 443, or 1024 and above.",
+    ),
+    node("turn.tls_port", "port", "off", "TURN over TLS."),
+    node(
+        "turn.public_tls_port",
+        "port",
+        "443",
+        "The port that clients are told for TURN over TLS.",
+    ),
+    node(
+        "turn.domain",
+        "name",
+        "none",
+        "The name that clients are told for TURN over TLS. It may lead to any node of the cluster.",
+    ),
+    node(
+        "turn.cert_file",
+        "path",
+        "`tls.cert_file`",
+        "PEM certificate chain for `turn.domain`. It is reloaded as `tls.cert_file` is.",
+    ),
+    node(
+        "turn.key_file",
+        "path",
+        "`tls.key_file`",
+        "PEM private key of that certificate.",
+    ),
+    node(
+        "turn.external_tls",
+        "true or false",
+        "false",
+        "A proxy ends TLS, and `turn.tls_port` takes plain TCP.",
+    ),
+    list(node(
+        "turn.bind_addresses",
+        "list of IP addresses",
+        "those of media",
+        "Addresses that TURN listens on.",
+    )),
+    node(
+        "turn.ttl_seconds",
+        "seconds",
+        "300",
+        "How long after a join or resume a client can make allocations. Those that carry media live on.",
+    ),
+    node(
+        "turn.per_user_relay_allocation_limit",
+        "number",
+        "32",
+        "Allocations of one participant at this node. A client makes one for each URL, interface and peer connection. 0: no limit.",
+    ),
+    list(node(
+        "turn.allow_restricted_peer_cidrs",
+        "list of addresses and networks",
+        "[]",
+        "Private and loopback media addresses of the cluster are reached only if they are listed here. The list opens no other address.",
+    )),
+    list(node(
+        "turn.deny_peer_cidrs",
+        "list of addresses and networks",
+        "[]",
+        "Media addresses that are never reached.",
+    )),
+    node(
+        "turn.proxy_protocol",
+        "true or false",
+        "false",
+        "Turns `turn.proxy_protocol_trusted_cidrs` on.",
+    ),
+    list(node(
+        "turn.proxy_protocol_trusted_cidrs",
+        "list of addresses and networks",
+        "[]",
+        "As `proxy_protocol_trusted_cidrs`, for TURN's TCP ports only.",
+    )),
+];

@@ -1,0 +1,142 @@
+//! The ports for clients besides UDP media. Keys that name the same TCP port share one listener.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use flotilla_media::path::Carrier;
+use tokio::net::TcpListener;
+use tracing::warn;
+
+use super::ports::{further_addresses, taken};
+use crate::config::{Config, TurnConfig};
+use crate::connectivity::Services;
+use crate::connectivity::tls::Certificates;
+use crate::{http, udp};
+
+/// LiveKit's default for `rtc.tcp_port`.
+const ICE_PORT: u16 = 7881;
+
+/// Open, and not served yet.
+pub(super) struct ClientPorts {
+    /// The first is the node's own HTTP port.
+    pub(super) tcp: Vec<(SocketAddr, TcpListener, Services)>,
+    pub(super) turn_udp: Vec<UdpSocket>,
+    /// The port of ICE over TCP.
+    pub(super) ice: Option<u16>,
+    pub(super) certificates: Arc<Certificates>,
+}
+
+impl ClientPorts {
+    pub(super) fn open(config: &Config) -> anyhow::Result<Self> {
+        let settings = &config.connectivity;
+        let certificates = Certificates::read(&settings.certificates)?;
+        let mut ports = Self {
+            tcp: Vec::new(),
+            turn_udp: Vec::new(),
+            ice: None,
+            certificates,
+        };
+        let web: Vec<_> = http::addresses(&config.bind_addresses, 0)
+            .iter()
+            .map(SocketAddr::ip)
+            .collect();
+        ports.offer("port", (&web, config.port), |all| all.plain.http = true)?;
+        if let Some(port) = config.shared_port {
+            ports.offer("shared_port", (&web, port), |all| all.plain.http = true)?;
+        }
+        if settings.tls_port != 0 {
+            ports.offer("tls.port", (&web, settings.tls_port), |all| {
+                all.tls.http = true
+            })?;
+        }
+        if let Some(turn) = &settings.turn {
+            ports.open_turn(turn, &config.media_ips)?;
+        }
+        let mut ice = |port| {
+            ports.offer("rtc.tcp_port", (&config.media_ips, port), |all| {
+                all.plain.ice = true
+            })
+        };
+        ports.ice = match settings.tcp_port {
+            Some(0) => None,
+            Some(port) => Some(ice(port)?),
+            None => Some(ice(ICE_PORT).or_else(|_| {
+                ice(0).inspect(|port| warn!(port, "TCP port {ICE_PORT} is taken, so ICE over TCP has another; set rtc.tcp_port"))
+            })?),
+        };
+        for (.., services) in &mut ports.tcp {
+            services.proxies.extend_from_slice(&settings.proxies);
+        }
+        Ok(ports)
+    }
+
+    /// Adds a service to a port on each address. Returns the port, which the system chooses for 0.
+    fn offer(
+        &mut self,
+        key: &str,
+        (ips, mut port): (&[IpAddr], u16),
+        add: impl Fn(&mut Services),
+    ) -> anyhow::Result<u16> {
+        for ip in ips {
+            let address = SocketAddr::new(*ip, port);
+            if let Some((.., services)) = self.tcp.iter_mut().find(|(known, ..)| *known == address)
+            {
+                add(services);
+                continue;
+            }
+            let listener = http::listen(address, key == "shared_port")
+                .with_context(|| taken("TCP", key, address))?;
+            let (bound, mut services) = (listener.local_addr()?, Services::default());
+            add(&mut services);
+            port = bound.port();
+            self.tcp.push((bound, listener, services));
+        }
+        Ok(port)
+    }
+
+    fn open_turn(&mut self, turn: &TurnConfig, media: &[IpAddr]) -> anyhow::Result<()> {
+        ensure!(
+            !turn.ends_tls() || self.certificates.config_for(Some(&turn.domain)).is_some(),
+            "turn.domain is `{}`, but neither turn.cert_file nor tls.cert_file has that name",
+            turn.domain
+        );
+        let ips = if turn.bind_addresses.is_empty() {
+            media
+        } else {
+            &turn.bind_addresses
+        };
+        let streams = [
+            ("turn.tcp_port", turn.tcp_port, Carrier::Tcp),
+            ("turn.tls_port", turn.tls_port, Carrier::Tls),
+        ];
+        for (key, port, carrier) in streams.into_iter().filter(|(_, port, _)| *port != 0) {
+            self.offer(key, (ips, port), |all| {
+                let is_inside = carrier == Carrier::Tls && turn.ends_tls();
+                let protocols = if is_inside {
+                    &mut all.tls
+                } else {
+                    &mut all.plain
+                };
+                protocols.turn = Some(carrier);
+                all.proxies.extend_from_slice(turn.proxies());
+            })?;
+        }
+        if turn.udp_port == 0 {
+            return Ok(());
+        }
+        let further = further_addresses(ips);
+        for ip in ips[..1].iter().chain(&further) {
+            let address = SocketAddr::new(*ip, turn.udp_port);
+            let socket = udp::raw_socket(address)?;
+            // The first one fails if another process has the port.
+            socket.set_reuse_address(!self.turn_udp.is_empty())?;
+            socket
+                .bind(&address.into())
+                .with_context(|| taken("UDP", "turn.udp_port", address))?;
+            socket.set_reuse_address(!further.is_empty())?;
+            self.turn_udp.push(socket.into());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,264 @@
+//! One client's ICE-TCP connection or TURN allocation, from its first datagram on.
+//!
+//! [`crate::connectivity`] accepts it and hands it to the shard's thread, which then reads and writes it
+//! without ever waiting. What the socket does not take waits in an [`Outbox`].
+
+use std::io::{self, ErrorKind, Read as _, Write};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotilla_media::framing::{Framing, write_prefixed};
+use flotilla_media::outbox::{Outbox, VideoPart};
+use flotilla_media::path::{ConnectionId, Path, PathKind};
+use flotilla_model::id::NodeId;
+use rustls::ServerConnection;
+use socket2::SockRef;
+
+use crate::connectivity::turn::{TurnClient, TurnStep};
+use crate::connectivity::{Closed, ShardAddress};
+use crate::tcp::stream::Activity;
+
+/// Silence after which an ICE-TCP connection closes. libwebrtc checks a spare path every 25 s.
+const SILENCE_MAX: Duration = Duration::from_secs(40);
+/// How long the kernel waits for a client to acknowledge or to read anything.
+const STUCK_MAX: Duration = Duration::from_secs(15);
+/// Bytes that may wait unsent in the kernel, where they cannot be dropped.
+const UNSENT_BYTES_MAX: u32 = 8 * 1024;
+
+/// Takes a client's datagram: its path, the other node that it is for, and its bytes.
+pub(super) type Receive<'a> = dyn FnMut(Path, Option<NodeId>, &mut [u8]) + 'a;
+
+/// What a connection speaks.
+pub enum Protocol {
+    /// ICE over TCP, on this path.
+    Ice(Path),
+    /// TURN.
+    Turn(Box<TurnClient>),
+}
+
+/// What a connection runs over.
+pub enum Transport {
+    /// A socket of its own.
+    Tcp {
+        /// The socket.
+        socket: TcpStream,
+        /// TLS on it, after the handshake.
+        tls: Option<Box<ServerConnection>>,
+        /// Holds its place among the node's connections.
+        activity: Arc<Activity>,
+    },
+    /// The node's TURN port, and the client's address.
+    Udp(Arc<UdpSocket>, SocketAddr),
+}
+
+/// See the module's documentation.
+pub struct Connection {
+    pub(super) id: ConnectionId,
+    pub(super) outbox: Outbox,
+    transport: Transport,
+    protocol: Protocol,
+    /// Received bytes that have not been handled: the start of a frame.
+    unread: Vec<u8>,
+    heard_at: Instant,
+    /// The client has sent its last byte. No further event will tell that.
+    pub(super) is_ending: bool,
+    /// It is in the shard's list of connections to read.
+    pub(super) is_listed: bool,
+}
+
+impl Connection {
+    /// A connection whose first bytes or datagram have been received already.
+    #[must_use]
+    pub fn new(
+        id: ConnectionId,
+        transport: Transport,
+        protocol: Protocol,
+        unread: Vec<u8>,
+    ) -> Box<Self> {
+        if let Transport::Tcp { socket, .. } = &transport {
+            // Without these, old video waits longer and a dead client is found later.
+            let _ = SockRef::from(socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+            let _ = SockRef::from(socket).set_tcp_user_timeout(Some(STUCK_MAX));
+        }
+        Box::new(Self {
+            id,
+            outbox: Outbox::default(),
+            transport,
+            protocol,
+            unread,
+            heard_at: Instant::now(),
+            is_ending: false,
+            is_listed: false,
+        })
+    }
+
+    pub(super) const fn socket(&self) -> Option<&TcpStream> {
+        match &self.transport {
+            Transport::Tcp { socket, .. } => Some(socket),
+            Transport::Udp(..) => None,
+        }
+    }
+
+    pub(super) fn paths(&self) -> Vec<Path> {
+        match &self.protocol {
+            Protocol::Ice(path) => vec![*path],
+            Protocol::Turn(client) => client.session.paths().collect(),
+        }
+    }
+
+    pub(super) fn check_time(&self, now: Instant) -> Result<(), Closed> {
+        match &self.protocol {
+            Protocol::Ice(_) if self.heard_at + SILENCE_MAX <= now => Err(Closed::Silent),
+            Protocol::Turn(client) if client.has_ended(now) => Err(Closed::AllocationEnded),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the socket once. Returns whether it may have more.
+    pub(super) fn fill(&mut self, buffer: &mut [u8]) -> Result<bool, Closed> {
+        let Transport::Tcp { socket, tls, .. } = &mut self.transport else {
+            return Ok(false);
+        };
+        let len = match socket.read(buffer) {
+            Ok(0) => return Err(Closed::ByClient),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => 0,
+            read => read?,
+        };
+        match tls {
+            None => self.unread.extend_from_slice(&buffer[..len]),
+            Some(tls) => decrypt(tls, &buffer[..len], &mut self.unread)?,
+        }
+        Ok(len == buffer.len() || self.is_ending && len > 0)
+    }
+
+    /// Handles every whole frame that has been read.
+    pub(super) fn handle_unread(
+        &mut self,
+        now: Instant,
+        here: ShardAddress,
+        receive: &mut Receive<'_>,
+    ) -> Result<(), Closed> {
+        let mut unread = std::mem::take(&mut self.unread);
+        let framing = match (&self.transport, &self.protocol) {
+            (Transport::Udp(..), _) => return self.handle(now, here, &mut unread, receive),
+            (_, Protocol::Ice(_)) => Framing::Ice,
+            (_, Protocol::Turn(_)) => Framing::Turn,
+        };
+        let mut at = 0;
+        while let Some(frame) = framing.next(&unread[at..])? {
+            self.handle(now, here, &mut unread[at..][frame.content], receive)?;
+            at += frame.end;
+        }
+        unread.drain(..at);
+        self.unread = unread;
+        Ok(())
+    }
+
+    /// Handles one frame or datagram.
+    pub(super) fn handle(
+        &mut self,
+        now: Instant,
+        here: ShardAddress,
+        bytes: &mut [u8],
+        receive: &mut Receive<'_>,
+    ) -> Result<(), Closed> {
+        self.heard_at = now;
+        let step = match &mut self.protocol {
+            Protocol::Ice(path) => TurnStep::Data(*path, here, 0..bytes.len()),
+            Protocol::Turn(client) => client.handle(now, bytes),
+        };
+        match step {
+            TurnStep::Data(from, to, payload) => {
+                receive(from, (to != here).then_some(to.0), &mut bytes[payload])
+            }
+            TurnStep::Reply(reply) if self.outbox.push_reply(&reply) => self.flush()?,
+            TurnStep::Reply(_) => return Err(Closed::NotReading),
+            TurnStep::Discard => {}
+        }
+        Ok(())
+    }
+
+    /// Queues a datagram. On UDP, [`Self::flush`] has to follow each one.
+    pub(super) fn push(&mut self, now: Instant, to: Path, datagram: &[u8], is_video: bool) {
+        let video = VideoPart::of(datagram).filter(|_| is_video);
+        self.outbox
+            .push(now, video, |out| match (&mut self.protocol, to.kind) {
+                (Protocol::Turn(client), PathKind::Turn { peer, .. }) => {
+                    client.session.write(now, peer, datagram, out)
+                }
+                _ => write_prefixed(datagram, out),
+            });
+    }
+
+    /// Writes as much as the socket takes.
+    pub(super) fn flush(&mut self) -> Result<(), Closed> {
+        match self.write() {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => self.outbox.block(),
+            written => written?,
+        }
+        Ok(())
+    }
+
+    fn write(&mut self) -> io::Result<()> {
+        loop {
+            if let Transport::Tcp {
+                socket,
+                tls: Some(tls),
+                ..
+            } = &mut self.transport
+            {
+                while tls.wants_write() {
+                    tls.write_tls(&mut Unmerged(socket))?;
+                }
+            }
+            let bytes = self.outbox.ready();
+            let taken = match &mut self.transport {
+                _ if bytes.is_empty() => return Ok(()),
+                Transport::Tcp { tls: Some(tls), .. } => tls.writer().write(bytes)?,
+                Transport::Tcp { socket, .. } => Unmerged(socket).write(bytes)?,
+                // A datagram that the kernel refuses is lost, as on a network.
+                Transport::Udp(socket, client) => {
+                    socket.send_to(bytes, *client).unwrap_or(bytes.len())
+                }
+            };
+            if taken == 0 {
+                return Err(ErrorKind::WriteZero.into());
+            }
+            self.outbox.consume(taken);
+        }
+    }
+}
+
+fn decrypt(
+    tls: &mut ServerConnection,
+    mut records: &[u8],
+    plain: &mut Vec<u8>,
+) -> Result<(), Closed> {
+    loop {
+        let state = tls.process_new_packets().map_err(|_| Closed::Tls)?;
+        if state.peer_has_closed() {
+            return Err(Closed::ByClient);
+        }
+        let start = plain.len();
+        plain.resize(start + state.plaintext_bytes_to_read(), 0);
+        tls.reader().read_exact(&mut plain[start..])?;
+        if records.is_empty() {
+            return Ok(());
+        }
+        tls.read_tls(&mut records)?;
+    }
+}
+
+/// Writes that the kernel does not append to the write before. It would do so beyond [`UNSENT_BYTES_MAX`].
+struct Unmerged<'a>(&'a TcpStream);
+
+impl Write for Unmerged<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        SockRef::from(self.0).send_with_flags(bytes, libc::MSG_EOR | libc::MSG_NOSIGNAL)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,195 @@
+//! The TURN servers that a client is told at a join or resume, and their credentials.
+//!
+//! The embedded server has LiveKit's credentials. They follow from an API key, so every node can check them.
+
+use std::time::Duration;
+
+use aws_lc_rs::{digest, hmac};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use flotilla_model::id::{ParticipantSid, UnixMillis};
+use livekit_protocol as proto;
+
+use crate::token::Keys;
+
+const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
+
+/// A TURN server.
+#[derive(Clone)]
+pub struct IceServer {
+    /// Its URLs (RFC 7065).
+    pub urls: Vec<String>,
+    /// How clients log in.
+    pub login: Login,
+}
+
+impl std::fmt::Debug for IceServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.urls.fmt(f)
+    }
+}
+
+/// Where a server's credentials come from.
+#[derive(Clone)]
+pub enum Login {
+    /// The embedded server's, valid for this long.
+    Embedded(Duration),
+    /// A secret that the server knows, and how long credentials are valid (draft-uberti-behave-turn-rest §2.2).
+    SharedSecret(String, Duration),
+    /// One user name and password for all clients.
+    Fixed(String, String),
+}
+
+impl IceServer {
+    /// The server as one participant is told it; `None` if it needs an API key and there is none.
+    #[must_use]
+    pub fn offer(
+        &self,
+        keys: &Keys,
+        sid: &ParticipantSid,
+        now: UnixMillis,
+    ) -> Option<proto::IceServer> {
+        let expiry = |ttl: &Duration| now.0 / 1000 + ttl.as_secs();
+        let (username, credential) = match &self.login {
+            Login::Embedded(ttl) => {
+                let (key, _) = keys.first()?;
+                let name = encode(format!("{key}|{}|{}", sid.as_str(), expiry(ttl)).as_bytes());
+                let password = TurnUser::named(&name, keys)?.password;
+                (name, password)
+            }
+            Login::SharedSecret(secret, ttl) => {
+                let name = format!("{}:{}", expiry(ttl), sid.as_str());
+                let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
+                let password = BASE64_STANDARD.encode(hmac::sign(&key, name.as_bytes()));
+                (name, password)
+            }
+            Login::Fixed(name, password) => (name.clone(), password.clone()),
+        };
+        Some(proto::IceServer {
+            urls: self.urls.clone(),
+            username,
+            credential,
+        })
+    }
+}
+
+/// A user of the embedded server.
+pub struct TurnUser {
+    /// The participant that was given the name.
+    pub sid: ParticipantSid,
+    /// The end of its right to allocate.
+    pub expires_at: UnixMillis,
+    /// Its password.
+    pub password: String,
+}
+
+impl TurnUser {
+    /// Reads a user name; `None` if it is malformed or names an unknown API key.
+    #[must_use]
+    pub fn named(name: &str, keys: &Keys) -> Option<Self> {
+        let text = String::from_utf8(decode(name)?).ok()?;
+        let (rest, expiry) = text.rsplit_once('|')?;
+        let (key, sid) = rest.rsplit_once('|')?;
+        let expiry: u64 = expiry.parse().ok()?;
+        let hashed = format!("{}|{sid}|{expiry}", keys.secret(key)?);
+        Some(Self {
+            sid: sid.into(),
+            expires_at: UnixMillis(expiry.saturating_mul(1000)),
+            password: encode(digest::digest(&digest::SHA256, hashed.as_bytes()).as_ref()),
+        })
+    }
+}
+
+/// LiveKit's base62 is no conversion of a number. It takes six bits at a time from the end, and only five
+/// where those five are 30 or 31. So the values 62 and 63 never occur.
+const fn width(digit: u32) -> u32 {
+    if digit & 30 == 30 { 5 } else { 6 }
+}
+
+fn encode(bytes: &[u8]) -> String {
+    let (mut text, mut bytes) = (String::new(), bytes.iter().rev());
+    let (mut bits, mut count) = (0_u32, 0_u32);
+    loop {
+        if count <= 6
+            && let Some(byte) = bytes.next()
+        {
+            bits |= u32::from(*byte) << count;
+            count += 8;
+        }
+        if count == 0 {
+            return text;
+        }
+        let width = width(bits);
+        text.push(ALPHABET[(bits % (1 << width)) as usize].into());
+        bits >>= width;
+        // A single zero bit at the very end gets no digit.
+        count = if count <= 6 && bits == 0 {
+            0
+        } else {
+            count - width
+        };
+    }
+}
+
+/// For texts: zero bytes at the start may be lost.
+fn decode(text: &str) -> Option<Vec<u8>> {
+    let (mut bytes, mut bits, mut count) = (Vec::new(), 0_u32, 0);
+    for letter in text.bytes() {
+        let digit = ALPHABET.iter().position(|known| *known == letter)? as u32;
+        bits |= digit << count;
+        count += width(digit);
+        if count >= 8 {
+            bytes.push(bits as u8);
+            (bits, count) = (bits >> 8, count - 8);
+        }
+    }
+    bytes.extend((bits != 0).then_some(bits as u8));
+    bytes.reverse();
+    Some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn login(login: Login) -> [String; 2] {
+        let keys = Keys::new(vec![("devkey".into(), "secret".into())]);
+        let server = IceServer {
+            urls: Vec::new(),
+            login,
+        };
+        let told = server.offer(&keys, &"PA_one".into(), UnixMillis(1_800_000_000_000));
+        told.map(|told| [told.username, told.credential])
+            .expect("there is a key")
+    }
+
+    /// The values are those of LiveKit's base62 package and of Go's HMAC.
+    #[test]
+    fn credentials_are_livekits() {
+        let ttl = Duration::from_secs(300);
+        assert_eq!(
+            login(Login::Embedded(ttl)),
+            [
+                "wAzMwADMwADOxwXZu92XBBFfyrs1srMyA",
+                "CDFpElivPRbWR8RffaBEFWxqUCqCKbKET2rUHmlasIh"
+            ]
+        );
+        assert_eq!(
+            login(Login::SharedSecret("shared".into(), ttl)),
+            ["1800000300:PA_one", "dwF/oAa6PICxTxq4celRaOpO0hg="]
+        );
+        let all: String = (0..=u16::MAX)
+            .map(|n| encode(&[(n >> 8) as u8, n as u8, (n % 251) as u8]))
+            .collect();
+        assert_eq!(
+            encode(digest::digest(&digest::SHA256, all.as_bytes()).as_ref()),
+            "ij3VpGfiJlpAPjiPATmdTzbnKCzteiEBOOnCA4wBrIg"
+        );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_text_is_decoded_as_it_was(text in "\\PC{0,60}") {
+            proptest::prop_assert_eq!(decode(&encode(text.as_bytes())), Some(text.into_bytes()));
+        }
+    }
+}

@@ -1,0 +1,423 @@
+//! Clients without UDP: ICE over TCP, TURN and TLS on one port, slow readers, and what is refused.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use flotilla_media::framing::Framing;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use testkit::client::{Client, Options, Packet};
+use testkit::cluster::{Cluster, Place, free_tcp, merge, wait};
+use testkit::room_service::agent;
+use testkit::tunnel::{Line, Tunnel};
+use testkit::{tls, token};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{sleep, timeout};
+
+use crate::regions::{dismissed, hears, refused};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const NAME: &str = "node.test";
+
+/// Three nodes of two shards. Each has everything on one port of its own address.
+struct Site {
+    cluster: Cluster,
+    port: u16,
+    metrics_port: u16,
+    folder: TempDir,
+}
+
+impl Site {
+    fn start(more: &Value) -> Result<Self> {
+        let (folder, port, metrics_port) = (TempDir::new()?, free_tcp()?, free_tcp()?);
+        let mut settings = json!({
+            "tls": tls::issue(folder.path(), &format!("DNS:{NAME}"))?,
+            "rtc": { "tcp_port": port, "shards": 2 },
+            "turn": {
+                "enabled": true, "domain": NAME, "tcp_port": port, "tls_port": port,
+                "allow_restricted_peer_cidrs": ["127.0.0.0/8", "10.0.0.0/8"],
+            },
+            "prometheus": { "port": metrics_port },
+        });
+        settings["tls"]["port"] = json!(port);
+        merge(&mut settings, more);
+        let places = [1, 2, 3].map(|node| Place {
+            address: [127, 0, 0, node].into(),
+            ..Place::here()
+        });
+        let cluster = Cluster::start_at(&places, &settings)?;
+        Ok(Self {
+            cluster,
+            port,
+            metrics_port,
+            folder,
+        })
+    }
+
+    /// To node 1.
+    fn plain(&self, framing: Framing) -> Tunnel {
+        Tunnel::new(([127, 0, 0, 1], self.port).into(), framing)
+    }
+
+    fn tls(&self, name: &str) -> Result<Tunnel> {
+        let tls = Some((tls::client(self.folder.path())?, name.to_owned()));
+        Ok(Tunnel {
+            tls,
+            ..self.plain(Framing::Turn)
+        })
+    }
+
+    async fn join(
+        &self,
+        node: usize,
+        [room, identity]: [&str; 2],
+        tunnel: Option<Tunnel>,
+    ) -> Result<Client> {
+        let options = Options::new(
+            &self.cluster.nodes[node - 1].url,
+            token::join(room, identity, &json!({})),
+        );
+        Client::connect(Options { tunnel, ..options }).await
+    }
+
+    /// TURN with a participant's credentials, once node 1 knows the media address of node 2.
+    async fn login(&self, client: &Client) -> Result<Tunnel> {
+        let told = client.join.ice_servers.first().context("a TURN server")?;
+        let login = (told.username.clone(), told.credential.clone());
+        let tunnel = Tunnel {
+            login,
+            ..self.plain(Framing::Turn)
+        };
+        let mut line = allocate(&tunnel).await?;
+        soon(async || line.bind(self.media(2)).await).await?;
+        Ok(tunnel)
+    }
+
+    fn media(&self, node: u8) -> SocketAddr {
+        (
+            [127, 0, 0, node],
+            self.cluster.nodes[usize::from(node) - 1].udp_port,
+        )
+            .into()
+    }
+
+    /// Waits until node 1 has a metric whose line contains both parts and whose value fits.
+    fn counts(&self, parts: [&str; 2], fits: impl Fn(u64) -> bool) -> Result<()> {
+        wait(PATIENCE, &parts.join(" "), || {
+            let url = format!("http://127.0.0.1:{}/metrics", self.metrics_port);
+            let text = agent().get(url).call()?.body_mut().read_to_string()?;
+            let lines = text
+                .lines()
+                .filter(|line| parts.iter().all(|part| line.contains(part)));
+            Ok(lines
+                .filter_map(|line| line.rsplit(' ').next()?.parse().ok())
+                .any(&fits))
+        })
+    }
+
+    async fn closes(&self, mut line: Line, bytes: &[u8], reason: &str) -> Result<()> {
+        line.io.write_all(bytes).await?;
+        // A reset is an end too.
+        let _ = timeout(PATIENCE, line.io.read_to_end(&mut Vec::new())).await?;
+        self.counts(["connections_closed", reason], |count| count > 0)
+    }
+}
+
+async fn soon<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    for _ in 0..300 {
+        if let Ok(done) = attempt().await {
+            return Ok(done);
+        }
+        sleep(PATIENCE / 300).await;
+    }
+    attempt().await
+}
+
+async fn allocate(tunnel: &Tunnel) -> Result<Line> {
+    let mut line = tunnel.open().await?;
+    line.allocate().await?;
+    Ok(line)
+}
+
+async fn health(tunnel: &Tunnel) -> Result<()> {
+    let (mut line, mut status) = (tunnel.open().await?, [0; 12]);
+    line.io.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
+    line.io.read_exact(&mut status).await?;
+    ensure!(status.ends_with(b"200"), "{}", status.escape_ascii());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn media_and_data_flow_on_every_path_of_every_shard() -> Result<()> {
+    let site = Site::start(&json!({}))?;
+    for room in ["a", "b"] {
+        let mut witness = site.join(2, [room, "witness"], None).await?;
+        site.login(&witness).await?;
+        let (_, voice) = witness.publish("voice", "audio/opus").await?;
+        for (mark, node, kind, tunnel) in [
+            (1, 1, "tcp", site.plain(Framing::Ice)),
+            (2, 1, "turn-tcp", site.plain(Framing::Turn)),
+            (3, 1, "turn-tls", site.tls(NAME)?),
+            (4, 2, "other-node", site.tls(NAME)?),
+        ] {
+            let mut guest = site
+                .join(node, [room, "guest"], Some(tunnel))
+                .await
+                .context(kind)?;
+            hears(&mut guest, &voice, mark).await?;
+            hears(
+                &mut witness,
+                &guest.publish("voice", "audio/opus").await?.1,
+                mark,
+            )
+            .await?;
+            witness.send(&[mark; 14_000], "", true).await?;
+            // A new participant also gets the messages of the last moments.
+            while timeout(PATIENCE, guest.messages.recv())
+                .await?
+                .context("a message")?
+                .user()
+                != Some(&[mark; 14_000])
+            {}
+            let listed = &site.cluster.admin_of(2, &["participants", room])?["participants"];
+            ensure!(
+                listed[0]["paths"][1]["kind"] == kind && listed[1]["paths"][0]["kind"] == "udp",
+                "{listed}"
+            );
+            if room == "a" && kind == "tcp" {
+                site.counts(["flotilla_paths", "\"tcp"], |count| count == 2)?;
+            }
+            guest.leave().await;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn turn_reaches_only_media_ports_and_bad_input_ends_one_connection() -> Result<()> {
+    let site = Site::start(
+        &json!({ "turn": { "per_user_relay_allocation_limit": 2 }, "limit": { "request_timeout": "3s" } }),
+    )?;
+    let anna = site.join(1, ["room", "anna"], None).await?;
+    let mut tunnel = site.login(&anna).await?;
+    let mut line = allocate(&tunnel).await?;
+    let (port, cluster) = (
+        site.media(1).port(),
+        site.cluster.nodes[0].cluster_address(),
+    );
+    let outside =
+        [[127, 0, 0, 3], [10, 0, 0, 1], [192, 0, 2, 1], [0; 4]].map(|ip| (ip, port).into());
+    for peer in outside.into_iter().chain([cluster.parse()?]) {
+        refused(line.bind(peer).await, "TURN error 403")?;
+    }
+    let _second = soon(async || allocate(&tunnel).await).await?;
+    refused(allocate(&tunnel).await, "TURN error 486")?;
+    line.bind(site.media(1)).await?;
+    line.send(b"moves the line to a shard").await?;
+    site.closes(line, &[0x40, 0, 0x20, 0], "frame_too_long")
+        .await?;
+    site.counts(["turn_allocations", ""], |count| count == 1)?;
+    tunnel.login.1.push('x');
+    refused(allocate(&tunnel).await, "TURN error 400")?;
+    for reason in ["forbidden_peer", "quota", "bad_credentials"] {
+        site.counts(["turn_refused", reason], |count| count > 0)?;
+    }
+    let check = b"\0\x1c\0\x01\0\x08\x21\x12\xa4\x42twelve bytes\0\x06\0\x04ab:c";
+    for (bytes, reason) in [
+        (&check[..], "unknown_peer"),
+        (&[0; 10], "unknown_protocol"),
+        (&check[..12], "silent"),
+    ] {
+        site.closes(tunnel.open().await?, bytes, reason).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewed_certificate_is_used_and_a_broken_one_is_not() -> Result<()> {
+    let site = Site::start(&json!({}))?;
+    let (old, new) = (site.tls(NAME)?, site.tls("new.test")?);
+    refused(health(&new).await, "UnrecognisedName")?;
+    ensure!(
+        health(&site.plain(Framing::Ice)).await.is_err(),
+        "HTTP needs TLS on this port"
+    );
+    std::fs::write(site.folder.path().join("key.pem"), "")?;
+    wait(PATIENCE, "a warning", || {
+        Ok(site.cluster.nodes[0]
+            .log()
+            .contains("the former certificate stays"))
+    })?;
+    health(&old).await?;
+    tls::issue(site.folder.path(), "DNS:new.test")?;
+    soon(async || health(&new).await).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_trusted_proxy_names_the_client() -> Result<()> {
+    let from = |last: u8, tunnel| Tunnel {
+        proxy_header: format!("PROXY TCP4 192.0.2.{last} 127.0.0.1 9 443\r\n"),
+        ..tunnel
+    };
+    let trusting = |proxy| {
+        let turn = json!({ "proxy_protocol": true, "proxy_protocol_trusted_cidrs": [proxy] });
+        Site::start(&json!({ "turn": turn, "limit": { "max_connections_per_address": 1 } }))
+    };
+    let site = trusting("127.0.0.9")?;
+    ensure!(health(&from(7, site.tls(NAME)?)).await.is_err());
+    let site = trusting("127.0.0.1")?;
+    ensure!(
+        health(&site.tls(NAME)?).await.is_err(),
+        "the header is missing"
+    );
+    let options = Options::new(
+        &site.cluster.nodes[0].url,
+        token::join("room", "anna", &json!({})),
+    );
+    let tunnel = Some(from(7, site.plain(Framing::Ice)));
+    let _anna = Client::connect(Options {
+        tunnel,
+        publishes: false,
+        ..options
+    })
+    .await?;
+    wait(PATIENCE, "the path has the client's address", || {
+        let listed = site.cluster.admin(&["participants", "room"])?;
+        Ok(listed["participants"][0]["paths"][0]["address"] == "192.0.2.7:9")
+    })?;
+    ensure!(
+        health(&from(7, site.tls(NAME)?)).await.is_err(),
+        "that address has its one place"
+    );
+    health(&from(8, site.tls(NAME)?)).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_is_asked_to_resume_when_the_node_of_its_allocation_dies() -> Result<()> {
+    let mut site = Site::start(&json!({}))?;
+    site.login(&site.join(2, ["room", "first"], None).await?)
+        .await?;
+    let guest = site
+        .join(2, ["room", "guest"], Some(site.tls(NAME)?))
+        .await?;
+    let mut responses = guest.responses();
+    site.cluster.node(1).kill()?;
+    dismissed(
+        &mut responses,
+        livekit_protocol::DisconnectReason::MediaFailure,
+    )
+    .await?;
+    wait(PATIENCE, "the verdict is the cause", || {
+        Ok(site.cluster.nodes[1]
+            .log()
+            .contains("its TURN allocation is lost"))
+    })
+}
+
+/// The frames of which a client has packets, in order of arrival.
+#[derive(Default)]
+struct Frames {
+    audio: Vec<u32>,
+    video: Vec<u32>,
+}
+
+impl Frames {
+    /// Returns how many frames the oldest new video packet is behind.
+    fn take(&mut self, client: &mut Client, frame: u32) -> u32 {
+        let known = self.video.len();
+        while let Ok(Packet { payload, .. }) = client.packets.try_recv() {
+            let list = if payload.len() > 100 {
+                &mut self.video
+            } else {
+                &mut self.audio
+            };
+            list.extend(payload.last_chunk().copied().map(u32::from_be_bytes));
+        }
+        self.video.get(known).map_or(0, |oldest| frame - oldest)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_reader_loses_whole_video_frames_and_no_audio() -> Result<()> {
+    const PARTS: usize = 10;
+    const SLOW: std::ops::Range<u32> = 25..200;
+    let site = Site::start(&json!({}))?;
+    let anna = site.join(1, ["room", "anna"], None).await?;
+    site.login(&anna).await?;
+    let (_, voice) = anna.publish("voice", "audio/opus").await?;
+    hears(&mut site.join(1, ["room", "first"], None).await?, &voice, 0).await?;
+    let (_, camera) = anna.publish("camera", "video/VP8").await?;
+    let mut readers = Vec::new();
+    // Video is 250 kB a second.
+    for (node, rate, tunnel) in [
+        (1, 0, site.plain(Framing::Ice)),
+        (1, 60_000, site.plain(Framing::Ice)),
+        (2, 60_000, site.tls(NAME)?),
+    ] {
+        tunnel.read_rate.store(rate, Ordering::Relaxed);
+        let mut client = site
+            .join(
+                node,
+                ["room", &format!("{node}-{rate}")],
+                Some(tunnel.clone()),
+            )
+            .await?;
+        hears(&mut client, &voice, 0).await?;
+        readers.push((client, Frames::default(), tunnel.read_rate));
+    }
+    let mut frame = 0_u32;
+    while readers
+        .iter()
+        .any(|(_, frames, _)| frames.video.last() < Some(&(SLOW.end + 25)))
+    {
+        frame += 1;
+        ensure!(frame < 1000, "video does not come back");
+        let packet =
+            |head: &[u8], fill| [head, &vec![0; fill], &frame.to_be_bytes()].concat().into();
+        voice.write(frame * 1920, false, packet(&[0xf8], 0)).await?;
+        for part in 1..=PARTS {
+            let key_frame = [
+                if part == 1 { 0x10 } else { 0 },
+                0x10,
+                0,
+                0,
+                0x9d,
+                1,
+                0x2a,
+                0x80,
+                2,
+                0x68,
+                1,
+            ];
+            camera
+                .write(frame * 3600, part == PARTS, packet(&key_frame, 1000))
+                .await?;
+        }
+        sleep(Duration::from_millis(40)).await;
+        for (client, frames, rate) in &mut readers {
+            // Without drops a slow reader would be 150 frames behind in the end.
+            let behind = frames.take(client, frame);
+            ensure!(behind < 60, "video is {behind} frames old");
+            if frame == SLOW.end {
+                rate.store(0, Ordering::Relaxed);
+            }
+        }
+    }
+    for (number, (_, frames, _)) in readers.iter().enumerate() {
+        ensure!(
+            SLOW.into_iter().all(|frame| frames.audio.contains(&frame)),
+            "audio of reader {number}"
+        );
+        let sizes: Vec<_> = SLOW
+            .map(|frame| frames.video.iter().filter(|one| **one == frame).count())
+            .collect();
+        ensure!(
+            sizes.iter().all(|size| [0, PARTS].contains(size))
+                && sizes.contains(&0) == (number > 0),
+            "reader {number}: {sizes:?}"
+        );
+    }
+    site.counts(["congestion_dropped", "video"], |count| count > 0)
+}

@@ -1,0 +1,74 @@
+// A call between two participants in one page of Debian's Firefox, which playwright cannot drive.
+//
+// usage: firefox.mjs URL TOKEN URL TOKEN
+// Prints `ready` as the agents do, once both have media and data. Holds the call until it reads input.
+// The profile trusts the authority that ../../certificate.sh has put into HOME.
+
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { cp, mkdtemp, readFile, writeFile } from 'node:fs/promises';
+import { createServer } from 'node:http';
+import { networkInterfaces } from 'node:os';
+import { text } from 'node:stream/consumers';
+
+/** Runs in the page. */
+async function call(words) {
+  const { Room, RoomEvent, createLocalTracks } = await import('/sdk');
+  const until = async (holds) => {
+    while (!(await holds())) await new Promise((wake) => setTimeout(wake, 100));
+  };
+  const rooms = [new Room(), new Room()];
+  const heard = new Set();
+  let took;
+  for (const room of rooms) {
+    room.on(RoomEvent.DataReceived, () => heard.add(room));
+    const tracks = await createLocalTracks({ audio: true, video: { resolution: { width: 160, height: 120 } } });
+    const begun = performance.now();
+    await room.connect(words.shift(), words.shift());
+    for (const track of tracks) await room.localParticipant.publishTrack(track, { simulcast: false });
+    took ??= performance.now() - begun;
+  }
+  for (const room of rooms) {
+    await room.localParticipant.publishData(new Uint8Array(1), { reliable: true });
+    for (const [source, counter] of [['microphone', 'packetsReceived'], ['camera', 'framesDecoded']]) {
+      await until(async () => {
+        const [other] = room.remoteParticipants.values();
+        const report = await other?.getTrackPublication(source)?.track?.getRTCStatsReport();
+        return [...(report?.values() ?? [])].some((one) => one.type === 'inbound-rtp' && one[counter] > 5);
+      });
+    }
+  }
+  await until(() => heard.size === 2);
+  return { name: 'ready', room: rooms[0].name, took };
+}
+
+const page = `<!doctype html><script type="module">
+  const said = await (${call})(${JSON.stringify(process.argv.slice(2))})
+    .catch((error) => ({ name: 'join_failed', text: String(error) }));
+  fetch('/', { method: 'POST', body: JSON.stringify({ kind: 'event', at: 0, ...said }) });
+</script>`;
+const sdk = await readFile(new URL('node_modules/livekit-client/dist/livekit-client.esm.mjs', import.meta.url));
+const server = createServer(async (request, response) => {
+  if (request.method === 'POST') console.log(await text(request));
+  const [type, body] = request.url === '/sdk' ? ['text/javascript', sdk] : ['text/html', page];
+  response.writeHead(200, { 'content-type': type }).end(body);
+});
+// With fake devices, Firefox gathers candidates only in the family that the page came by.
+const hasIpv4 = Object.values(networkInterfaces()).flat().some((one) => one.family === 'IPv4' && !one.internal);
+await once(server.listen(0, hasIpv4 ? '127.0.0.1' : '::1'), 'listening');
+
+const profile = await mkdtemp(`${process.env.HOME}/firefox-`);
+await cp(`${process.env.HOME}/.pki/nssdb`, profile, { recursive: true });
+const preferences = {
+  'media.navigator.streams.fake': true,
+  'media.navigator.permission.disabled': true,
+  'browser.preonboarding.enabled': false,
+  'datareporting.policy.dataSubmissionEnabled': false,
+};
+const lines = Object.entries(preferences).map(([name, value]) => `user_pref("${name}", ${value});\n`);
+await writeFile(`${profile}/user.js`, lines);
+const address = `http://${hasIpv4 ? '127.0.0.1' : '[::1]'}:${server.address().port}/`;
+const firefox = spawn('firefox-esr', ['--headless', '--profile', profile, address], { stdio: ['ignore', 2, 2], detached: true });
+await once(process.stdin, 'readable');
+process.kill(-firefox.pid, 'SIGKILL');
+process.exit(0);

@@ -1,0 +1,151 @@
+"""Two dual-stack nodes, a router with a firewall, and clients behind it: each in a network namespace. Needs root.
+
+    clients ── router ─┬─ node1.test
+                       └─ node2.test
+
+The nodes talk to each other over IPv6. Each offers the second of its two addresses in each family, so a
+client's NAT lets an answer in only if it comes from the address that was asked.
+The addresses are not private, because libwebrtc ignores candidates with port 443 on private ones.
+"""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+
+from cluster import CLUSTER_SECRET, ROOT, Cluster, binary
+from media import KEY, SECRET
+
+NODES = (1, 2)
+
+
+class Networks:
+    def __init__(self, folder):
+        self.folder = folder
+        self.namespaces = []
+        self.processes = []
+
+    def within(self, name):
+        return ["ip", "netns", "exec", f"path{os.getpid()}-{name}"]
+
+    def run(self, name, *command, text=None):
+        done = subprocess.run([*self.within(name), *command], input=text, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, f"{command}: {done.stderr}"
+        return done.stdout
+
+    def ip(self, name, *lines):
+        self.run(name, "ip", "-batch", "-", text="\n".join(lines) + "\n")
+
+    def add(self, name):
+        subprocess.run(["ip", "netns", "add", self.within(name)[-1]], check=True)
+        self.namespaces.append(name)
+        self.run(name, "tee", "/proc/sys/net/ipv6/conf/default/accept_dad", text="0")
+        self.ip(name, "link set lo up")
+
+    def plug(self, name, net, hosts, has_ipv4=True):
+        """Adds a namespace with these host numbers in one of the router's two networks."""
+        self.add(name)
+        peer = f"peer name eth0 netns {self.within(name)[-1]}"
+        self.ip("router", f"link add {name} up master net{net} type veth {peer}")
+        self.ip(name, "link set eth0 up")
+        # IPv4 prefers its first address as a source, and IPv6 its last.
+        self.ip(name, *(f"address add 2001:db8:{net}::{host}/64 dev eth0" for host in reversed(hosts)))
+        self.ip(name, f"route add default via 2001:db8:{net}::254")
+        if has_ipv4:
+            self.ip(name, *(f"address add 198.18.{net}.{host}/24 dev eth0" for host in hosts))
+            self.ip(name, f"route add default via 198.18.{net}.254")
+
+    def start(self):
+        self.add("router")
+        self.run("router", "tee", "/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding", text="1")
+        for net in (1, 2):
+            self.ip(
+                "router",
+                f"link add net{net} address 02:00:00:00:00:0{net} up type bridge mcast_snooping 0",
+                f"address add 198.18.{net}.254/24 dev net{net}",
+                f"address add 2001:db8:{net}::254/64 dev net{net}",
+            )
+        # Chromium asks for a TURN server's name with a final dot first.
+        hosts = (f"{net}{n} node{n}.test node{n}.test.\n" for n in NODES for net in ("198.18.1.", "2001:db8:1::"))
+        (self.folder / "hosts").write_text("127.0.0.1 localhost\n" + "".join(hosts))
+        self.run("router", ROOT / "tests/certificate.sh", self.folder, "DNS:node1.test,DNS:node2.test")
+        for node in NODES:
+            self.plug(f"node{node}", 1, [10 + node, node])
+            self.start_node(node)
+
+    def start_node(self, node):
+        name, config = f"node{node}", self.folder / f"node{node}.yaml"
+        settings = {
+            "keys": {KEY: SECRET},
+            # The short secret of the tests needs it on such addresses.
+            "development": True,
+            "logging": {"level": "info"},
+            "rtc": {
+                "tcp_port": 443,
+                "node_ip": f"198.18.1.{node},2001:db8:1::{node}",
+                "enable_loopback_candidate": False,
+                "shards": 2,
+            },
+            "tls": {"cert_file": str(self.folder / "cert.pem"), "key_file": str(self.folder / "key.pem")},
+            "turn": {
+                "enabled": True,
+                "domain": f"{name}.test",
+                "udp_port": 443,
+                "tcp_port": 443,
+                "tls_port": 443,
+            },
+            "cluster": {
+                "node_id": node,
+                "data_dir": str(self.folder / name),
+                "secret": CLUSTER_SECRET,
+                "advertise": f"[2001:db8:1::{node}]:7890",
+                "relay_ip": f"2001:db8:1::{node}",
+                "failure_detection": "5s",
+            },
+        }
+        config.write_text(json.dumps(settings))
+        enter = ["init"] if node == 1 else ["join", "--peer", "[2001:db8:1::1]:7890"]
+        self.run(name, binary(), "cluster", *enter, "--config", config)
+        log = config.with_suffix(".log")
+        with log.open("w") as out:
+            command = [*self.within(name), binary(), "start", "--config", config]
+            self.processes.append(subprocess.Popen(command, stdout=out, stderr=out))
+        Cluster.wait(lambda: "node is up" in log.read_text(), 30, f"{name} is up")
+
+    @contextlib.contextmanager
+    def clients(self, rules, has_ipv4):
+        """A namespace behind these rules and a NAT that changes ports. Gives the words that run a command there."""
+        self.run("router", "nft", "-f", "-", text=f"""
+            flush ruleset
+            table inet wall {{
+                chain outward {{ {rules}; }}
+                chain passing {{ type filter hook forward priority 0; iifname net2 jump outward; }}
+                chain leaving {{ type nat hook postrouting priority 100; ip saddr 198.18.2.0/24 masquerade fully-random; }}
+            }}
+        """)
+        number = len(self.namespaces)
+        name = f"clients{number}"
+        self.plug(name, 2, [number], has_ipv4)
+        try:
+            yield [*self.within(name), ROOT / "tests/as-client.sh", self.folder]
+        finally:
+            self.end_processes(name)
+
+    def paths(self, room):
+        listed = json.loads(self.run("node1", binary(), "admin", "--json", "participants", room))
+        return {one["identity"]: one["paths"] for one in listed["participants"]}
+
+    def end_processes(self, name):
+        for pid in subprocess.check_output(["ip", "netns", "pids", self.within(name)[-1]]).split():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(pid), signal.SIGKILL)
+
+    def stop(self):
+        for name in self.namespaces:
+            self.end_processes(name)
+            subprocess.run(["ip", "netns", "delete", self.within(name)[-1]], check=True)
+        for process in self.processes:
+            process.wait()
+        for log in self.folder.glob("node*.log"):
+            assert not [line for line in log.read_text().splitlines() if "panicked" in line or " ERROR " in line]

@@ -1,0 +1,84 @@
+"""Five SDKs join, publish and subscribe from networks that block most things. `pytest -s` prints their paths."""
+
+import asyncio
+import json
+import sys
+import time
+
+import pytest
+from media import token, until
+from networks import Networks
+from test_go import program  # noqa: F401
+from test_versions import JS, PYTHON, Agent, flows
+
+URLS = ["wss://node1.test", "wss://node2.test"]
+PATHS = ["udp", "tcp", "turn-udp", "turn-tcp", "turn-tls"]
+# STUN's magic cookie is at byte 4 of plain TURN, and at byte 6 of ICE over TCP.
+PLAIN = "; ".join(f"tcp dport 443 @ih,{bit},32 0x2112a442 drop" for bit in (32, 48))
+# The firewall's rules, and the path that they leave as the best.
+NETWORKS = {
+    "nat": ("meta nfproto ipv6 meta l4proto udp drop", "udp"),
+    "ipv6-only": ("accept", "udp"),
+    "no-udp": ("meta l4proto udp drop", "tcp"),
+    "tcp-443": ("tcp dport 443 accept; drop", "tcp"),
+    "tls-443": (f"{PLAIN}; tcp dport 443 accept; drop", "turn-tls"),
+    "udp-443": (f"{PLAIN}; th dport 443 accept; drop", "turn-udp"),
+}
+
+
+@pytest.fixture(scope="module")
+def networks(tmp_path_factory):
+    made = Networks(tmp_path_factory.mktemp("networks"))
+    try:
+        made.start()
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.mark.parametrize("network", NETWORKS)
+def test_a_call_connects(networks, program, network):  # noqa: F811
+    rules, best = NETWORKS[network]
+
+    async def check(sdk, room, identity, took):
+        def kinds():
+            return {path["kind"] for path in networks.paths(room)[identity]}
+
+        # Go and Firefox keep the first path that they choose, and a busy machine can make that a worse one.
+        fitting = set(PATHS[PATHS.index(best) :]) if sdk in ("go", "firefox") else {best}
+        await until(lambda: set() < kinds() <= fitting, 20, f"{sdk} is on one of {fitting}")
+        print(f"{network}: {sdk} joined and published after {took:.0f} ms on {kinds()}")
+
+    async def agents(inside):
+        people = [
+            Agent("python", [*inside, sys.executable, PYTHON / "agent.py"]),
+            Agent("node", [*inside, "node", JS / "agent_node.mjs"]),
+            Agent("chromium", [*inside, "node", JS / "agent_chromium.mjs"]),
+        ]
+        if network == "tls-443":
+            # No test can have a certificate that the other two accept: findings/python-sdk-turn-tls-roots.sh.
+            people = [people[2], Agent("second chromium", people[2].program)]
+        await asyncio.gather(*(person.start() for person in people))
+        took = {}
+        for person, url in zip(people, URLS * 2):
+            begun = time.monotonic() * 1000
+            took[person.identity] = (await person.join(url, network))["at"] - begun
+        await flows(people, network)
+        for sdk, milliseconds in took.items():
+            await check(sdk, network, sdk, milliseconds)
+        await asyncio.gather(*(person.end() for person in people))
+
+    async def pair(agent):
+        await agent.start()
+        await check(agent.identity, agent.events[0]["room"], "alice", agent.events[0]["took"])
+        await agent.end()
+
+    async def calls(inside):
+        await agents(inside)
+        nodes = json.dumps([{"url": url} for url in URLS * 2])
+        await pair(Agent("go", [*inside, program, "-test.run", "^TestPath$"], FLOTILLA_NODES=nodes))
+        alice, bob = (token(f"firefox-{network}", identity) for identity in ("alice", "bob"))
+        await pair(Agent("firefox", [*inside, "node", JS / "firefox.mjs", URLS[0], alice, URLS[1], bob]))
+
+    with networks.clients(rules, has_ipv4=network != "ipv6-only") as inside:
+        asyncio.run(calls(inside))
