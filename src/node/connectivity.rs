@@ -61,7 +61,7 @@ pub enum Closed {
     UnknownProtocol,
     /// A frame is longer than a datagram.
     FrameTooLong,
-    /// Its first ICE check names no peer connection of this node.
+    /// It belongs to no peer connection of this node.
     UnknownPeer,
     /// Its TURN allocation was deleted or not refreshed.
     AllocationEnded,

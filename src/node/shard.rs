@@ -52,6 +52,8 @@ const ORDERS_PER_TURN: usize = 512;
 /// Time after which the socket is looked at again, however many orders wait: an answer to a large
 /// session description takes a millisecond. A higher value delays media while many clients join.
 const ORDERS_TIME: Duration = Duration::from_millis(2);
+/// Time after which the UDP socket has its turn. One read of a connection can hold thousands of frames.
+const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
 /// From this many queued datagrams on it pays to wait for the rest of a video frame, so that its
 /// packets to one receiver leave as one message. Fewer leave at once.
 const GATHER_MIN: usize = 48;
@@ -563,7 +565,11 @@ impl Shard {
 
     fn take_from_connections(&mut self, now: Instant, engine: &mut Engine) -> usize {
         let mut taken = 0;
+        let mut begun = None;
         for _ in 0..self.connections.readable() {
+            if begun.get_or_insert_with(Instant::now).elapsed() > CONNECTIONS_TIME {
+                break;
+            }
             self.connections.read_next(now, &mut |from, node, bytes| {
                 taken += 1;
                 self.handling = Some(from);

@@ -143,6 +143,11 @@ impl Connectivity {
         let turn = Some(turn).filter(|turn| turn.enabled);
         if let Some(turn) = &turn {
             turn.check()?;
+            require(
+                !rtc.force_tcp,
+                "rtc.force_tcp",
+                "cannot be used with turn.enabled: TURN reaches only UDP candidates",
+            )?;
             if turn.ends_tls() {
                 certificates.extend(files(
                     "turn",
@@ -355,6 +360,10 @@ mod tests {
             (
                 "turn: {enabled: true, tcp_port: 443, proxy_protocol: true}",
                 "turn.proxy_protocol",
+            ),
+            (
+                "{rtc: {force_tcp: true}, turn: {enabled: true, udp_port: 1}}",
+                "rtc.force_tcp",
             ),
             ("tls: {port: 443}", "tls.port"),
             ("rtc: {force_tcp: true, tcp_port: 0}", "rtc.force_tcp"),

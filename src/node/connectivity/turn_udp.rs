@@ -82,6 +82,8 @@ impl TurnPort {
         }
         let (id, mut client) = match self.unused.remove(&from) {
             Some(known) => known,
+            // Media for an allocation that is gone must not use up the host's share of requests.
+            None if !is_request(message) => return Err(TurnError::AllocationMismatch),
             None => self.stranger(canonical(from))?,
         };
         let now = Instant::now();
@@ -125,4 +127,11 @@ impl TurnPort {
         self.moved
             .retain(|_, (.., reservation)| reservation.strong_count() > 0);
     }
+}
+
+/// Whether a message is STUN with both class bits clear (RFC 8489 §5).
+fn is_request(message: &[u8]) -> bool {
+    message
+        .first_chunk()
+        .is_some_and(|kind| u16::from_be_bytes(*kind) & 0xc110 == 0)
 }

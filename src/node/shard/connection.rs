@@ -8,6 +8,7 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flotilla_media::engine::Engine;
 use flotilla_media::framing::{Framing, write_prefixed};
 use flotilla_media::outbox::{Outbox, VideoPart};
 use flotilla_media::path::{ConnectionId, Path, PathKind};
@@ -21,6 +22,9 @@ use crate::tcp::stream::Activity;
 
 /// Silence after which an ICE-TCP connection closes. libwebrtc checks a spare path every 25 s.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
+/// How long an ICE-TCP connection stays open before its first valid check, and after its peer has given
+/// it up. Longer than a path is lent.
+const UNOWNED_MAX: Duration = Duration::from_secs(20);
 /// How long the kernel waits for a client to acknowledge or to read anything.
 const STUCK_MAX: Duration = Duration::from_secs(15);
 /// Bytes that may wait unsent in the kernel, where they cannot be dropped.
@@ -52,6 +56,28 @@ pub enum Transport {
     Udp(Arc<UdpSocket>, SocketAddr),
 }
 
+/// Whether an ICE-TCP connection is one of a peer's few paths. It cannot become one twice, so a client
+/// cannot keep many connections open by checking them in turn.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Ownership {
+    Unchecked { until: Instant },
+    Owned,
+    Released { until: Instant },
+}
+
+impl Ownership {
+    /// `None`: the connection is to close.
+    fn next(self, now: Instant, has_peer: bool) -> Option<Self> {
+        match self {
+            Self::Unchecked { .. } | Self::Owned if has_peer => Some(Self::Owned),
+            Self::Owned => Some(Self::Released {
+                until: now + UNOWNED_MAX,
+            }),
+            Self::Unchecked { until } | Self::Released { until } => (now < until).then_some(self),
+        }
+    }
+}
+
 /// See the module's documentation.
 pub struct Connection {
     pub(super) id: ConnectionId,
@@ -61,6 +87,7 @@ pub struct Connection {
     /// Received bytes that have not been handled: the start of a frame.
     unread: Vec<u8>,
     heard_at: Instant,
+    ownership: Ownership,
     /// The client has sent its last byte. No further event will tell that.
     pub(super) is_ending: bool,
     /// It is in the shard's list of connections to read.
@@ -88,6 +115,9 @@ impl Connection {
             protocol,
             unread,
             heard_at: Instant::now(),
+            ownership: Ownership::Unchecked {
+                until: Instant::now() + UNOWNED_MAX,
+            },
             is_ending: false,
             is_listed: false,
         })
@@ -107,9 +137,14 @@ impl Connection {
         }
     }
 
-    pub(super) fn check_time(&self, now: Instant) -> Result<(), Closed> {
+    pub(super) fn check_time(&mut self, now: Instant, engine: &Engine) -> Result<(), Closed> {
         match &self.protocol {
             Protocol::Ice(_) if self.heard_at + SILENCE_MAX <= now => Err(Closed::Silent),
+            Protocol::Ice(path) => {
+                let next = self.ownership.next(now, engine.peer_at(*path).is_some());
+                self.ownership = next.ok_or(Closed::UnknownPeer)?;
+                Ok(())
+            }
             Protocol::Turn(client) if client.has_ended(now) => Err(Closed::AllocationEnded),
             _ => Ok(()),
         }
@@ -165,6 +200,8 @@ impl Connection {
     ) -> Result<(), Closed> {
         self.heard_at = now;
         let step = match &mut self.protocol {
+            // RFC 4571 §2 allows empty frames.
+            Protocol::Ice(_) if bytes.is_empty() => TurnStep::Discard,
             Protocol::Ice(path) => TurnStep::Data(*path, here, 0..bytes.len()),
             Protocol::Turn(client) => client.handle(now, bytes),
         };
@@ -260,5 +297,23 @@ impl Write for Unmerged<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_without_a_peer_ends_and_cannot_come_back() {
+        let start = Instant::now();
+        let until = start + UNOWNED_MAX;
+        let unchecked = Ownership::Unchecked { until };
+        assert_eq!(unchecked.next(until, false), None);
+        assert_eq!(unchecked.next(start, true), Some(Ownership::Owned));
+        assert_eq!(Ownership::Owned.next(until, true), Some(Ownership::Owned));
+        let released = Ownership::Owned.next(start, false).expect("may be lent");
+        assert_eq!(released.next(start, true), Some(released));
+        assert_eq!(released.next(until, true), None);
     }
 }

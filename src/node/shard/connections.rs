@@ -208,7 +208,7 @@ impl Connections {
                 }
             }
             connection
-                .check_time(now)
+                .check_time(now, engine)
                 .inspect_err(|reason| reason.count(&self.metrics))
                 .is_ok()
         });
