@@ -69,10 +69,7 @@ async fn told(responses: &mut Responses, what: &str, is_it: impl Fn(&Told) -> bo
         .with_context(|| format!("not told: {what}"))?
 }
 
-pub(crate) async fn dismissed(
-    responses: &mut Responses,
-    reason: proto::DisconnectReason,
-) -> Result<()> {
+async fn dismissed(responses: &mut Responses, reason: proto::DisconnectReason) -> Result<()> {
     told(
         responses,
         reason.as_str_name(),

@@ -17,7 +17,7 @@ use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant, Presence};
 use crate::permission::Revocation;
-use crate::region::{Conflict, Import, Stamp, Subject, Tombstone};
+use crate::region::{Conflict, Import, RegionStatus, Stamp, Subject, Tombstone};
 use crate::room::Room;
 
 impl State {
@@ -191,9 +191,8 @@ impl State {
             } => (room, identity, sid),
             Subject::Room(name) | Subject::EmptyRoom(name) => {
                 let has_ended = self.rooms.get(name).is_some_and(|room| {
-                    let is_used = self.is_occupied(room) || room.close_at > Some(context.at);
                     room.created_at <= tombstone.created_at
-                        && (matches!(subject, Subject::Room(_)) || !is_used)
+                        && (matches!(subject, Subject::Room(_)) || !self.is_used(context.at, room))
                 });
                 if has_ended {
                     self.close_room(context, name, tombstone.reason);
@@ -218,6 +217,21 @@ impl State {
             edit.finish(context);
         }
         true
+    }
+
+    /// Whether a room that ran empty in another region goes on here. Imported participants count, unless
+    /// this region's copies are the stale ones: it was lost, or that region is the only other one.
+    fn is_used(&self, at: UnixMillis, room: &Room) -> bool {
+        let own = self
+            .regions
+            .own_name()
+            .and_then(|own| self.region(own).ok());
+        let is_stale = own.is_some_and(|own| own.status == RegionStatus::Lost)
+            || self.regions.others().count() == 1;
+        let mut presences = room.participants.values().map(|one| &one.presence);
+        room.close_at > Some(at)
+            || self.is_occupied(room)
+            || !is_stale && presences.any(|one| one.imported_from.is_some())
     }
 
     /// A participant that joined with a revoked token before the revocation arrived is removed.

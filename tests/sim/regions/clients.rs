@@ -177,6 +177,13 @@ impl Planet {
             return self.end_session(index);
         };
         let term = present.epoch.term();
+        if present.needs_activation() {
+            site.done(Command::Activate {
+                room: (*room).into(),
+                identity: identity.as_str().into(),
+                sid,
+            });
+        }
         if session.region != at || term > session.term_max {
             session.is_outdated = term <= session.term_max;
         }
