@@ -16,6 +16,7 @@ pub mod index;
 pub mod outbox;
 pub mod path;
 pub mod peer;
+mod quota;
 pub mod reach;
 pub mod receive;
 pub mod relay;

@@ -34,6 +34,7 @@ use rtc_turn::proto::{PROTO_UDP, send_indication};
 
 use crate::framing::write_prefixed;
 use crate::path::{Carrier, ConnectionId, Path, PathKind, TURN};
+use crate::quota::Quota;
 pub use message::TurnError;
 use message::{Attributes, TurnMessage};
 
@@ -94,8 +95,7 @@ pub struct TurnSession {
     carrier: Carrier,
     nonce: String,
     allocation: Option<Allocation>,
-    /// The end of the present second, and the requests in it.
-    requests: Option<(Instant, u32)>,
+    requests: Quota,
 }
 
 struct Allocation {
@@ -119,7 +119,7 @@ struct TurnPeer {
 impl TurnSession {
     /// A session without an allocation. `nonce` must be unpredictable, and differ between clients.
     #[must_use]
-    pub const fn new(
+    pub fn new(
         connection: ConnectionId,
         client: SocketAddr,
         carrier: Carrier,
@@ -131,7 +131,7 @@ impl TurnSession {
             carrier,
             nonce,
             allocation: None,
-            requests: None,
+            requests: Quota::default(),
         }
     }
 
@@ -249,12 +249,7 @@ impl TurnSession {
         if message.kind().class != CLASS_REQUEST {
             return Err(TurnError::Malformed);
         }
-        self.requests.take_if(|(end, _)| *end <= now);
-        let (_, count) = self
-            .requests
-            .get_or_insert((now + Duration::from_secs(1), 0));
-        *count += 1;
-        if *count > REQUESTS_MAX {
+        if !self.requests.take(now, 1, REQUESTS_MAX) {
             return Err(TurnError::TooManyRequests);
         }
         let mut key = None;

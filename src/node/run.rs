@@ -129,7 +129,7 @@ impl Node {
             paths: &member.paths,
         };
         let http_addresses =
-            api.serve_clients((ports.clients, ports.metrics), &clients, &mut tasks)?;
+            api.serve_clients((ports.clients, ports.metrics), &clients, &mut tasks);
         let stop_admin_port = api.serve_admin(ports.admin, &mut tasks)?;
 
         let Start {

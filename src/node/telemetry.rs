@@ -311,10 +311,22 @@ impl Metrics {
                 "TCP connections refused because all places were taken",
                 &["port", "limit"],
             )?,
-paths: make.gauges("flotilla_paths", "Peer connections that are up, by the kind of their path", &["kind"])?,
-turn_allocations: make.gauge("flotilla_turn_allocations", "TURN allocations")?,
-turn_refused: make.counters("flotilla_turn_refused_total", "TURN messages that were refused", &["reason"])?,
-congestion_drops: make.counters("flotilla_congestion_dropped_packets_total", "Packets dropped for TCP clients that read too slowly", &["kind"])?,
+            paths: make.gauges(
+                "flotilla_paths",
+                "Peer connections that are up, by the kind of their path",
+                &["kind"],
+            )?,
+            turn_allocations: make.gauge("flotilla_turn_allocations", "TURN allocations")?,
+            turn_refused: make.counters(
+                "flotilla_turn_refused_total",
+                "TURN messages that were refused",
+                &["reason"],
+            )?,
+            congestion_drops: make.counters(
+                "flotilla_congestion_dropped_packets_total",
+                "Packets dropped for TCP clients that read too slowly",
+                &["kind"],
+            )?,
             connections_closed: make.counters(
                 "flotilla_connections_closed_total",
                 "TCP connections closed because their client sent or read nothing, or too much",

@@ -207,8 +207,15 @@ async fn turn_reaches_only_media_ports_and_bad_input_ends_one_connection() -> Re
         site.media(1).port(),
         site.cluster.nodes[0].cluster_address(),
     );
-    let outside =
-        [[127, 0, 0, 3], [10, 0, 0, 1], [192, 0, 2, 1], [0; 4]].map(|ip| (ip, port).into());
+    // The first is node 3 with a port that is not its own. No node has the other addresses.
+    let outside = [
+        [127, 0, 0, 3],
+        [127, 0, 0, 4],
+        [10, 0, 0, 1],
+        [192, 0, 2, 1],
+        [0; 4],
+    ]
+    .map(|ip| (ip, port).into());
     for peer in outside.into_iter().chain([cluster.parse()?]) {
         refused(line.bind(peer).await, "TURN error 403")?;
     }

@@ -7,7 +7,6 @@ use rand::Rng;
 
 use super::EngineConfig;
 use super::addresses::Addresses;
-use super::quota::Quota;
 use crate::command::{PeerId, PeerRole, Quirks, Restore};
 use crate::fetch::fetch;
 use crate::forward::Router;
@@ -19,6 +18,7 @@ use crate::peer::sdp::Parsed;
 use crate::peer::transport::{
     Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig, TransportSnapshot,
 };
+use crate::quota::Quota;
 
 /// Source addresses remembered per peer: interfaces times address families, and those before a
 /// network change.

@@ -17,7 +17,7 @@ use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant, Presence};
 use crate::permission::Revocation;
-use crate::region::{Conflict, Import, RegionStatus, Stamp, Subject, Tombstone};
+use crate::region::{Conflict, Import, Stamp, Subject, Tombstone};
 use crate::room::Room;
 
 impl State {
@@ -222,12 +222,7 @@ impl State {
     /// Whether a room that ran empty in another region goes on here. Imported participants count, unless
     /// this region's copies are the stale ones: it was lost, or that region is the only other one.
     fn is_used(&self, at: UnixMillis, room: &Room) -> bool {
-        let own = self
-            .regions
-            .own_name()
-            .and_then(|own| self.region(own).ok());
-        let is_stale = own.is_some_and(|own| own.status == RegionStatus::Lost)
-            || self.regions.others().count() == 1;
+        let is_stale = self.is_own_region_lost() || self.regions.others().count() == 1;
         let mut presences = room.participants.values().map(|one| &one.presence);
         room.close_at > Some(at)
             || self.is_occupied(room)

@@ -84,6 +84,16 @@ impl State {
         record.ok_or_else(|| Rejection::RegionNotFound(name.clone()))
     }
 
+    /// Whether this group's own region is recorded as lost.
+    #[must_use]
+    pub fn is_own_region_lost(&self) -> bool {
+        let own = self
+            .regions
+            .own_name()
+            .and_then(|own| self.region(own).ok());
+        own.is_some_and(|own| own.status == RegionStatus::Lost)
+    }
+
     fn add_region(
         &mut self,
         context: &mut Context<'_>,

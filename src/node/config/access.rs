@@ -94,14 +94,20 @@ fn check_length(keys: &[ApiKey], length_min: usize) -> Result<(), ConfigError> {
 
 /// Loopback and addresses that the internet does not route.
 fn is_private(address: &IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(ip) => {
-            // 100.64.0.0/10 is for carriers and overlay networks (RFC 6598).
-            let is_shared = ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64;
-            // Laboratories use the ranges for documentation (RFC 5737).
-            let is_example = ip.is_documentation();
-            ip.is_loopback() || ip.is_private() || ip.is_link_local() || is_shared || is_example
-        }
+    let address = address.to_canonical();
+    let IpAddr::V4(ip) = address else {
+        return is_local(address);
+    };
+    // 100.64.0.0/10 is for carriers and overlay networks (RFC 6598).
+    let is_shared = ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64;
+    // Laboratories use the ranges for documentation (RFC 5737).
+    is_local(address) || is_shared || ip.is_documentation()
+}
+
+/// Whether an address is loopback, link-local or private (RFC 1918, RFC 4193).
+pub(super) fn is_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
     }
 }

@@ -248,12 +248,7 @@ impl TurnConfig {
     /// Whether clients may reach a media address of the cluster. LiveKit's rule for private ones holds.
     #[must_use]
     pub fn permits(&self, ip: IpAddr) -> bool {
-        let is_restricted = match ip {
-            IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
-            IpAddr::V6(ip) => {
-                ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
-            }
-        };
+        let is_restricted = access::is_local(ip);
         let is_in = |list: &[Network]| list.iter().any(|net| net.contains(ip));
         !is_in(&self.deny_peer_cidrs)
             && (!is_restricted || is_in(&self.allow_restricted_peer_cidrs))

@@ -35,7 +35,7 @@ impl Api<'_> {
         (ports, for_metrics): (ClientPorts, Option<TcpListener>),
         clients: &ClientRuntime,
         tasks: &mut Tasks,
-    ) -> anyhow::Result<Vec<SocketAddr>> {
+    ) -> Vec<SocketAddr> {
         let Start {
             config, metrics, ..
         } = self.start;
@@ -91,7 +91,7 @@ impl Api<'_> {
             let router = http::metrics_router(metrics.clone(), config.prometheus_auth.as_ref());
             clients.spawn(tasks, admission.serve_metrics(listener, router));
         }
-        Ok(addresses)
+        addresses
     }
 
     fn start_turn(&self, config: &TurnConfig, tasks: &mut Tasks) -> Arc<TurnServer> {

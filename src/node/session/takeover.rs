@@ -9,7 +9,6 @@ use flotilla_model::State;
 use flotilla_model::encoding::REGIONS_SINCE;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
-use flotilla_model::region::RegionStatus;
 use flotilla_raft::FeedError;
 use flotilla_signal::connect::Connect;
 use flotilla_signal::media::{self, Target};
@@ -61,11 +60,7 @@ impl Sessions {
     /// clients can be back before the feeds are. They must not get the session that they left behind.
     pub async fn await_other_regions(&self, connect: &Connect) {
         let state = self.group.state();
-        let own = state
-            .regions
-            .own_name()
-            .and_then(|own| state.region(own).ok());
-        let was_lost = own.is_some_and(|own| own.status == RegionStatus::Lost);
+        let was_lost = state.is_own_region_lost();
         // A client whose node is gone has no media, so its takeover does not wait on an island.
         let has_no_node = participant_of(&state, connect).is_some_and(|(_, me)| self.is_gone(me));
         let may_be_behind = was_lost || self.remote.is_alone(&state) && !has_no_node;

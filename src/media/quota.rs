@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 use crate::rtp::rtcp::{self, Packet};
 
 /// Cost of feedback that a client may cause per second, see [`cost`].
-pub(super) const FEEDBACK_MAX: u32 = 20_000;
+pub(crate) const FEEDBACK_MAX: u32 = 20_000;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// What a client has used in the present second.
 #[derive(Default)]
-pub(super) struct Quota {
+pub(crate) struct Quota {
     since: Option<Instant>,
     used: u32,
 }
 
 impl Quota {
     /// Uses `cost` of the `max` per second; false if less than that is left.
-    pub(super) fn take(&mut self, now: Instant, cost: u32, max: u32) -> bool {
+    pub(crate) fn take(&mut self, now: Instant, cost: u32, max: u32) -> bool {
         let is_over = |since| now.saturating_duration_since(since) >= SECOND;
         if self.since.is_none_or(is_over) {
             (self.since, self.used) = (Some(now), 0);
@@ -34,7 +34,7 @@ impl Quota {
 
 /// Cost of a compound packet (RFC 3550 §6.1): 1, and 1 for each missing packet, report and request
 /// in it.
-pub(super) fn cost(compound: &[u8]) -> u32 {
+pub(crate) fn cost(compound: &[u8]) -> u32 {
     let mut cost = 1;
     for packet in rtcp::packets(compound) {
         cost += match packet {
