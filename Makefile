@@ -4,13 +4,14 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 VENV := tests/interop/.venv
+PYTEST := $(VENV)/bin/python -m pytest -ra -p no:cacheprovider
 PAGE := src/node/page/dist/index.html
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 # The newest that `go install` takes: later ones replace modules by forks that not every module proxy has.
 LIVEKIT := v1.13.5
 KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(ROUNDS),20) --hears 2 --quiet 1 --no-capture
 
-.PHONY: help demo test unit interop verify fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke failover-paths livekit-turn page setup build package
+.PHONY: help demo test unit interop verify fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke failover-paths livekit-suite kills compatibility page setup build package
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*##/\t/' | expand -t 17
@@ -29,11 +30,11 @@ test: setup build ## installs what is needed, then runs every test
 	$(MAKE) abuse-smoke
 
 unit: build ## Rust tests alone
-	cargo test --workspace
+	cargo test --workspace --no-fail-fast
 
 interop: setup build ## LiveKit's own SDKs and Chromium against real clusters
 	mkdir -p artifacts
-	$(VENV)/bin/python -m pytest -ra -p no:cacheprovider tests/interop/python
+	$(PYTEST) -v tests/interop/python
 
 sim: ## simulated clusters: SEEDS=2000 of them from FROM=0 on, or HOURS=300 of simulated time
 	cargo run --release --package sim --bin sim -- --from $(or $(FROM),0) --seeds $(or $(SEEDS),2000) \
@@ -71,14 +72,24 @@ failover-smoke: setup build ## a follower killed, a link cut, a node drained, th
 	$(TARGET)/debug/chaos failover --rounds 3 --faults kill-follower,cut-link,drain --quiet 5 \
 		--python 2 --node 2 --chromium 1 --hears 2 --json artifacts/failover-smoke.json $(FAILOVER_ARGS)
 
-failover-paths: setup build ## a node is killed under clients on UDP, TCP and TURN (ROUNDS=20 each), root needed
+failover-paths: setup build ## a node is killed under clients on UDP, TCP and TURN over TLS (ROUNDS=20 each), root needed
 	$(KILLS) --python 2 --node 2 --chromium 1 --json artifacts/failover-udp.json
 	$(KILLS) --python 2 --node 2 --chromium 1 --json artifacts/failover-tcp.json --path tcp
-	$(KILLS) --python 2 --node 2 --chromium 1 --json artifacts/failover-turn-tcp.json --path turn-tcp
-	$(KILLS) --python 0 --node 0 --chromium 3 --json artifacts/failover-turn-tls.json --path turn-tls
+	$(KILLS) --python 0 --node 0 --chromium 3 --json artifacts/failover-browsers-udp.json
+	$(KILLS) --python 0 --node 0 --chromium 3 --json artifacts/failover-browsers-tls.json --path turn-tls
+	tests/compare-paths.py artifacts/failover-{udp,tcp}.json
+	tests/compare-paths.py artifacts/failover-browsers-{udp,tls}.json
 
-livekit-turn: setup build ## the TURN tests of LiveKit's server, against Flotilla, root needed
-	tests/livekit-turn.sh $(LIVEKIT) $(TARGET)/debug/flotilla
+livekit-suite: setup build ## the integration tests of LiveKit's server against Flotilla (ONLY=pattern), root needed
+	tests/livekit/run.sh $(TARGET)/debug/flotilla artifacts/livekit-suite $(ONLY)
+
+compatibility: setup build ## runs the tests of features, and writes docs/compatibility.md from their results, root needed
+	mkdir -p artifacts
+	-$(MAKE) --ignore-errors unit interop livekit-suite 2>&1 | tee artifacts/compatibility.log
+	tests/compatibility/generate.py $(TARGET)/debug/flotilla artifacts/compatibility.log
+
+kills: setup build ## kills an agent's worker, that worker's node, and the sender of webhooks (ROUNDS=50 each)
+	KILL_ROUNDS=$(or $(ROUNDS),50) $(PYTEST) -s -k is_killed tests/interop/python/test_{agents,webhooks}.py
 
 rolling-upgrade: setup build ## a cluster goes from the version before (OLD=commit) to this one and back during a call with ten clients, then gains a region, root needed
 	tests/previous.sh $(TARGET)/previous $(OLD)

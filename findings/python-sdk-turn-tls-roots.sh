@@ -1,15 +1,16 @@
 #!/bin/sh
 # LiveKit's Python SDK 1.3.0 on Linux trusts one certificate for signalling, and refuses it for TURN.
 #
-# SSL_CERT_FILE names a private authority. The secure WebSocket connects. The join response then names a
+# SSL_CERT_FILE names a private authority, and the secure WebSocket connects. The join response then names a
 # `turns:` server with the same name and certificate, and the SDK ends that handshake with an alert.
+# It does the same with the authority in the system's bundle.
 # So a company's own authority serves signalling, but not a network in which only TLS is open.
 #
-# Output seen:
+# Output seen, in both runs:
 #   signalling: accepted
 #   TURN: TLSV1_ALERT_UNKNOWN_CA
 #
-# Needs root, for a network namespace.
+# Needs root, for a network namespace and a mount namespace.
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -70,5 +71,7 @@ unshare --net --mount sh -ec '
   ip link set other up
   ip address add 192.0.2.1/24 dev eth0
   sleep 1
+  env -i SSL_CERT_FILE=ca.pem timeout 30 venv/bin/python main.py 2>log
+  mount --bind ca.pem /etc/ssl/certs/ca-certificates.crt
   env -i SSL_CERT_FILE=ca.pem timeout 30 venv/bin/python main.py 2>log' | tee seen
-printf 'signalling: accepted\nTURN: TLSV1_ALERT_UNKNOWN_CA\n' | cmp - seen
+printf 'signalling: accepted\nTURN: %s\n' TLSV1_ALERT_UNKNOWN_CA TLSV1_ALERT_UNKNOWN_CA | cmp - seen

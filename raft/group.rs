@@ -365,13 +365,11 @@ impl Group {
     fn item(&self, request: RequestId, command: Command) -> Result<Item, ProposeError> {
         // What is old here says less than what holds: the version never falls.
         let state = self.state();
-        let command = command.worded_for(state.log_version());
+        let active = state.version_for(&command);
+        let command = command.worded_for(active);
         let version = command.since_version();
-        if !state.all_read(version) {
-            return Err(ProposeError::NotYet {
-                version,
-                active: state.log_version(),
-            });
+        if version > active {
+            return Err(ProposeError::NotYet { version, active });
         }
         let entry = Entry {
             // The leader's stamp on the batch counts.

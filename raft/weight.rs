@@ -25,6 +25,7 @@ pub(crate) fn weight(state: &State, command: &Command, events: &[Event]) -> usiz
     let unseen = match command {
         Command::UpdateSubscriptions { room, identity, .. }
         | Command::SetSubscriptionPermission { room, identity, .. }
+        | Command::Extend { room, identity, .. }
         | Command::StoreDataBlob { room, identity, .. } => {
             let room = state.rooms.get(room);
             room.and_then(|room| room.participants.get(identity))
@@ -57,7 +58,10 @@ fn record_bytes(participant: &Participant) -> usize {
         entries(&mut participant.tracks.keys().map(|track| track.as_str().len())),
         entries(&mut participant.data_blobs.keys().map(Vec::len)),
     ];
-    participant.metadata.len() + parts.iter().sum::<usize>()
+    let extension = &participant.extension;
+    let extended = extension.data_tracks.len()
+        + 2 * (extension.data_subscriptions.len() + extension.forwards.len());
+    participant.metadata.len() + extended * ENTRY + parts.iter().sum::<usize>()
 }
 
 fn record_of(change: &RoomEvent) -> Option<&Participant> {

@@ -237,7 +237,11 @@ impl Node {
         self.signal("CONT")
     }
 
-    fn signal(&self, name: &str) -> Result<()> {
+    /// Sends the process a signal, such as `TERM`, and does not wait.
+    ///
+    /// # Errors
+    /// The node does not run.
+    pub fn signal(&self, name: &str) -> Result<()> {
         let pid = self.pid().context("the node does not run")?;
         let done = Command::new("kill")
             .args([&format!("-{name}"), &pid.to_string()])

@@ -35,14 +35,16 @@ fi
 
 venv=tests/interop/.venv
 python=tests/interop/python
-if ! cat "$python"/{requirements,oldest}.txt | cmp -s - "$venv/installed.txt"; then
+if ! cat "$python"/{requirements,oldest,agents}.txt | cmp -s - "$venv/installed.txt"; then
   echo "installing the Python SDKs"
   rm -rf "$venv"
   python3 -m venv "$venv"
   pip=("$venv/bin/pip" install --quiet --disable-pip-version-check)
   "${pip[@]}" -r "$python/requirements.txt"
   "${pip[@]}" --no-deps --target "$venv/oldest" -r "$python/oldest.txt"
-  cat "$python"/{requirements,oldest}.txt >"$venv/installed.txt"
+  python3 -m venv --without-pip "$venv/agents"
+  "$venv/bin/pip" --python "$venv/agents" "${pip[@]:1}" --no-compile -r "$python/agents.txt"
+  cat "$python"/{requirements,oldest,agents}.txt >"$venv/installed.txt"
 fi
 
 js=tests/interop/js

@@ -20,3 +20,4 @@ pub mod rebalance;
 pub mod regions;
 pub mod sign;
 pub mod verdict;
+pub mod webhooks;

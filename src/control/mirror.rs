@@ -114,7 +114,7 @@ impl Mirror {
             self.pending.insert(key);
         }
         for record in batch.records {
-            if let Record::Participant(room, ..) = &record {
+            if let Record::Participant(room, ..) | Record::ExtendedParticipant(room, ..) = &record {
                 // The room may have closed here.
                 self.pending.insert(Key::Room(room.clone()));
             }
@@ -139,6 +139,23 @@ impl Mirror {
         let participants = state.imported_from(&self.region);
         let participants =
             participants.map(|(room, p)| Key::Participant(room.clone(), p.identity.clone()));
+        for (id, worker) in &state.agents.workers {
+            if state
+                .node(worker.node)
+                .is_some_and(|node| node.region == self.region)
+            {
+                self.pending.insert(Key::Worker(id.clone()));
+            }
+        }
+        for (name, room) in &state.rooms {
+            let theirs = room
+                .services
+                .dispatches
+                .iter()
+                .filter(|(_, one)| one.imported_from.as_ref() == Some(&self.region));
+            self.pending
+                .extend(theirs.map(|(id, _)| Key::Dispatch(name.clone(), id.clone())));
+        }
         self.pending.extend(
             self.records
                 .keys()
@@ -189,6 +206,14 @@ impl Mirror {
 
     /// Whether a participant's room is deleted, which the exporting region does not know yet.
     fn is_in_deleted_room(&self, state: &State, key: &Key) -> bool {
+        if let Key::Dispatch(room, _) | Key::Webhooks(room) = key {
+            // Regions agree on the sid of a room, unless one still lists a former room of that name.
+            let (header, own) = (
+                self.records.get(&Key::Room(room.clone())),
+                state.rooms.get(room),
+            );
+            return !matches!((header, own), (Some(Record::Room(header)), Some(own)) if header.sid == own.sid);
+        }
         let Key::Participant(room, _) = key else {
             return false;
         };
@@ -208,7 +233,7 @@ fn may_have_lost(state: &State, region: &Region, key: &Key) -> bool {
                 .and_then(|room| room.participants.get(identity));
             present.is_none_or(|present| !present.presence.is_from(region))
         }
-        Key::Node(_) | Key::Room(_) => true,
+        Key::Node(_) | Key::Room(_) | Key::Worker(_) | Key::Dispatch(..) | Key::Webhooks(_) => true,
         Key::Region(_) | Key::Report | Key::Tombstone(_) | Key::Revocation(..) => false,
     }
 }

@@ -6,6 +6,7 @@
 pub mod h264;
 pub mod opus;
 pub mod red;
+pub mod trailer;
 pub mod vp8;
 
 use flotilla_model::unit::Size;

@@ -103,6 +103,8 @@ pub enum Command {
         role: PeerRole,
         /// As with [`Command::CreatePeer`].
         negotiated_channels: bool,
+        /// What its client does badly.
+        quirks: Quirks,
         /// The former home, if that lives and lends the path
         /// ([`crate::engine::Engine::lend`]); `None`: its address is here.
         lender: Option<NodeId>,

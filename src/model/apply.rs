@@ -6,9 +6,12 @@
 //! [`expire`]. Changes of a room go through [`edit::Edit`], which keeps version, deadlines, counts
 //! and routes true.
 
+mod agent;
 mod edit;
 mod expire;
+mod extension;
 mod import;
+mod job;
 mod join;
 mod met;
 mod node;
@@ -20,15 +23,18 @@ mod subscription;
 #[cfg(test)]
 pub(crate) mod tests;
 mod track;
+mod webhook;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::agent::{AgentCommand, Agents};
 use crate::cluster::Node;
 use crate::command::{Command, Entry, Outcome, Rejection, Reply};
 use crate::deadline::{Deadlines, Due};
-use crate::encoding::VERSION_MIN;
+use crate::encoding::{REGIONS_SINCE, VERSION_MIN};
 use crate::event::Event;
 use crate::id::{Identity, NodeId, ParticipantSid, Revision, RoomName, UnixMillis, Version};
 use crate::map::Map;
@@ -37,6 +43,7 @@ use crate::permission::Revocation;
 use crate::region::Regions;
 use crate::request::{Answer, Carried, Requests};
 use crate::room::Room;
+use crate::webhook::{JobNotice, Outbox};
 
 /// Everything one region's group agrees on. A copy costs a few reference counts: readers hold an
 /// `Arc<State>` while the next entry is applied to a copy.
@@ -56,6 +63,12 @@ pub struct State {
     /// Other regions. Snapshots have them behind the state ([`crate::encoding`]).
     #[serde(skip)]
     pub regions: Regions,
+    /// Workers. Behind the state too.
+    #[serde(skip)]
+    pub agents: Agents,
+    /// Webhook events that wait. Behind the state too.
+    #[serde(skip)]
+    pub outbox: Outbox,
     /// Index of all deadlines; derived.
     #[serde(skip)]
     deadlines: Deadlines,
@@ -84,6 +97,30 @@ pub struct Applied {
 struct Context<'a> {
     at: UnixMillis,
     events: &'a mut Vec<Event>,
+    /// Changed records of forwarded participants and of their originals.
+    forwarded: Vec<(RoomName, Arc<Participant>)>,
+    /// Participants that have left before they were active.
+    aborted: BTreeSet<ParticipantSid>,
+    /// Rooms whose jobs are to be looked at.
+    to_schedule: BTreeSet<RoomName>,
+    /// All rooms are.
+    schedules_all: bool,
+    /// Jobs whose status has changed.
+    jobs: Vec<(RoomName, JobNotice)>,
+}
+
+impl<'a> Context<'a> {
+    const fn new(at: UnixMillis, events: &'a mut Vec<Event>) -> Self {
+        Self {
+            at,
+            events,
+            forwarded: Vec::new(),
+            aborted: BTreeSet::new(),
+            to_schedule: BTreeSet::new(),
+            schedules_all: false,
+            jobs: Vec::new(),
+        }
+    }
 }
 
 impl State {
@@ -99,16 +136,18 @@ impl State {
             };
         }
         let mut events = Vec::new();
-        let mut context = Context {
-            at: entry.at,
-            events: &mut events,
-        };
+        let mut context = Context::new(entry.at, &mut events);
         let result = self.run(&mut context, &entry.command);
         assert!(
-            result.is_ok() || events.is_empty(),
+            result.is_ok() || context.events.is_empty(),
             "a refused command changes nothing"
         );
         if result.is_ok() {
+            self.follow_forwards(&mut context);
+            self.schedule(&mut context, &entry.command);
+            // The agent of an ended job may have been forwarded.
+            self.follow_forwards(&mut context);
+            self.queue_webhooks(&context, &entry.command);
             self.note_for_export(entry.at, &entry.command, &events);
         }
         let answer = Answer::of(&result);
@@ -131,6 +170,23 @@ impl State {
         read.min().unwrap_or(VERSION_MIN)
     }
 
+    /// The newest version in which a command may be proposed. Other regions import its effects, so
+    /// their nodes count too, except for imports and for what ends earlier work.
+    #[must_use]
+    pub fn version_for(&self, command: &Command) -> u8 {
+        let others = self.regions.nodes.values().filter(|_| match command {
+            Command::Region(_) | Command::Webhook(_) => false,
+            Command::Agent(command) => !matches!(
+                **command,
+                AgentCommand::RemoveWorker(_) | AgentCommand::UpdateJob(..)
+            ),
+            _ => true,
+        });
+        others
+            .map(|node| node.formats().log.max(REGIONS_SINCE))
+            .fold(self.log_version(), u8::min)
+    }
+
     /// Whether every node reads an encoding version. Costs nothing for what all programs read.
     #[must_use]
     pub fn all_read(&self, version: u8) -> bool {
@@ -149,7 +205,35 @@ impl State {
         if self.serving_region(command).is_some() && !self.is_met(command) {
             return Err(Rejection::StaleEpoch);
         }
+        if self
+            .target_of(command)
+            .is_some_and(Participant::is_forwarded)
+        {
+            return Err(Rejection::NotPermitted(
+                "the participant is forwarded: change it in its own room".to_owned(),
+            ));
+        }
         match command {
+            Command::JoinWith(join, setup) => {
+                self.with_setup(context, (&join.room, setup), |state, context| {
+                    state.join(context, join)
+                })
+            }
+            Command::PutRoomWith {
+                create,
+                options,
+                setup,
+            } => self.with_setup(context, (&create.name, setup), |state, context| {
+                state.put_room(context, create, options)
+            }),
+            Command::Extend {
+                room,
+                identity,
+                sid,
+                change,
+            } => self.extend(context, room, (identity, sid.as_ref()), change),
+            Command::Agent(command) => self.run_agent(context, command),
+            Command::Webhook(command) => self.run_webhook(command),
             Command::Rejoin(join) => self.rejoin(context, join),
             Command::Region(command) => self.run_region(context, command),
             Command::PutNode(node) => self.put_node(context, node),
@@ -288,7 +372,9 @@ impl State {
             },
             Carried::Room => Outcome::Room(Arc::clone(self.room(room_of(command)?)?)),
             Carried::Joined => {
-                let (Command::Join(join) | Command::Rejoin(join)) = command else {
+                let (Command::Join(join) | Command::JoinWith(join, _) | Command::Rejoin(join)) =
+                    command
+                else {
                     return Err(Rejection::StaleSession);
                 };
                 let (room, participant) = self.session(&join.room, &join.identity, &join.sid)?;
@@ -382,6 +468,8 @@ impl From<Stored> for State {
             revocations: stored.revocations,
             requests: stored.requests,
             regions: Regions::default(),
+            agents: Agents::default(),
+            outbox: Outbox::default(),
             deadlines,
         }
     }
@@ -399,6 +487,7 @@ const fn done(version: Version) -> Reply {
 fn room_of(command: &Command) -> Result<&RoomName, Rejection> {
     match command {
         Command::CreateRoom(create) | Command::PutRoom { create, .. } => Ok(&create.name),
+        Command::PutRoomWith { create, .. } => Ok(&create.name),
         Command::SetRoomMetadata { room, .. } | Command::DeleteRoom { room } => Ok(room),
         _ => Err(Rejection::RoomNotFound),
     }
@@ -415,6 +504,7 @@ fn participant_of(command: &Command) -> Result<(&RoomName, &Identity), Rejection
         | Command::SetTrackMuted { room, identity, .. }
         | Command::UpdateSubscriptions { room, identity, .. }
         | Command::SetSubscriptionPermission { room, identity, .. }
+        | Command::Extend { room, identity, .. }
         | Command::StoreDataBlob { room, identity, .. } => Ok((room, identity)),
         _ => Err(Rejection::ParticipantNotFound),
     }

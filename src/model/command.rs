@@ -10,8 +10,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::agent::AgentCommand;
 use crate::cluster::{LossCause, Node, NodeState, Stint};
-use crate::encoding::REGIONS_SINCE;
+use crate::encoding::{REGIONS_SINCE, SERVICES_SINCE};
+use crate::export;
+use crate::extension::ExtensionChange;
 use crate::id::{
     BootId, Epoch, Identity, NodeId, ParticipantSid, Region, RequestId, RoomName, RoomSid,
     TrackSid, UnixMillis, Version,
@@ -19,8 +22,9 @@ use crate::id::{
 use crate::participant::{Client, LeaveReason, Participant};
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::region::RegionCommand;
-use crate::room::{Room, RoomOptions};
+use crate::room::{Room, RoomOptions, RoomSetup};
 use crate::track::Track;
+use crate::webhook::WebhookCommand;
 
 /// One entry of the log.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -336,6 +340,38 @@ pub enum Command {
     Rejoin(Box<Join>),
     /// A change that is about regions. Since encoding version 7.
     Region(Box<RegionCommand>),
+    /// A join that also gives the room agents or webhooks. Since encoding version 8, as all that follow.
+    JoinWith(Box<Join>, RoomSetup),
+    /// The same for [`Command::PutRoom`].
+    PutRoomWith {
+        /// For a new room.
+        create: Box<CreateRoom>,
+        /// The request's own options.
+        options: RoomOptions,
+        /// Agents and webhooks.
+        setup: RoomSetup,
+    },
+    /// Changes a participant's data tracks, or moves or forwards it.
+    Extend {
+        /// Room.
+        room: RoomName,
+        /// Participant.
+        identity: Identity,
+        /// Its session; `None`: whichever.
+        sid: Option<ParticipantSid>,
+        /// Change.
+        change: Box<ExtensionChange>,
+    },
+    /// A change that is about agents.
+    Agent(Box<AgentCommand>),
+    /// A change of the outbox.
+    Webhook(WebhookCommand),
+}
+
+impl From<AgentCommand> for Command {
+    fn from(command: AgentCommand) -> Self {
+        Self::Agent(Box::new(command))
+    }
 }
 
 impl From<RegionCommand> for Command {
@@ -387,6 +423,30 @@ impl Command {
             // What has no effect but its place in the log.
             Self::NodeReturns { .. } if version < 5 => Self::Expire,
             Self::PutRoom { create, .. } if version < 6 => Self::CreateRoom(create),
+            // The version before ignored agents and webhooks too.
+            Self::JoinWith(join, _) if version < SERVICES_SINCE => Self::Join(join),
+            Self::PutRoomWith {
+                create, options, ..
+            } if version < SERVICES_SINCE => Self::PutRoom {
+                create: *create,
+                options,
+            }
+            .worded_for(version),
+            other => other,
+        }
+    }
+
+    /// A join or a [`Self::PutRoom`] with agents and webhooks, if there are any. Other commands stay as they are.
+    #[must_use]
+    pub fn with_setup(self, setup: RoomSetup) -> Self {
+        match self {
+            plain if setup == RoomSetup::default() => plain,
+            Self::Join(join) => Self::JoinWith(join, setup),
+            Self::PutRoom { create, options } => Self::PutRoomWith {
+                create: Box::new(create),
+                options,
+                setup,
+            },
             other => other,
         }
     }
@@ -394,10 +454,29 @@ impl Command {
     /// The encoding version that first knew this command with what is in it. It is not proposed before
     /// every node reads that version ([`crate::State::log_version`]).
     #[must_use]
-    pub const fn since_version(&self) -> u8 {
+    pub fn since_version(&self) -> u8 {
         // Every command stands here, so that a new one cannot be forgotten.
         match self {
-            Self::Rejoin(_) | Self::Region(_) => REGIONS_SINCE,
+            Self::JoinWith(..)
+            | Self::PutRoomWith { .. }
+            | Self::Extend { .. }
+            | Self::Agent(_)
+            | Self::Webhook(_)
+            | Self::Depart {
+                reason: LeaveReason::Migration,
+                ..
+            }
+            | Self::Leave {
+                reason: LeaveReason::Migration,
+                ..
+            } => SERVICES_SINCE,
+            Self::Region(command) => match &**command {
+                RegionCommand::Import(import) => {
+                    export::version_of(&import.records, &import.withdrawn)
+                }
+                _ => REGIONS_SINCE,
+            },
+            Self::Rejoin(_) => REGIONS_SINCE,
             Self::PutRoom { .. } | Self::StoreDataBlob { .. } => 6,
             Self::NodeLostIn { .. } | Self::NodeReturns { .. } => 5,
             Self::NodeLostTo { .. } | Self::ReleaseAddresses { .. } => 4,
@@ -521,6 +600,12 @@ pub enum Rejection {
     /// The state of the regions does not allow it. Since encoding version 7.
     #[error("{0}")]
     RegionRefused(String),
+    /// No such dispatch or job. Since encoding version 8.
+    #[error("dispatch does not exist")]
+    DispatchNotFound,
+    /// The destination has this identity already. Since encoding version 8.
+    #[error("the destination room has a participant with this identity")]
+    ParticipantExists,
 }
 
 /// Sources that a permission check names, kept here so that rejections read alike.

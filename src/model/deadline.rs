@@ -4,7 +4,7 @@
 //! `activate_by` or a revocation's `until`, and derived from them when a snapshot is read. The
 //! group's leader asks for the next one and proposes `Expire` when its clock has passed it.
 
-use crate::id::{Identity, RoomName, UnixMillis};
+use crate::id::{DispatchId, Identity, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::region::Subject;
 
@@ -19,6 +19,8 @@ pub enum Due {
     Revocation(RoomName, Identity),
     /// The same for a tombstone.
     Tombstone(Subject),
+    /// A job of this dispatch.
+    Dispatch(RoomName, DispatchId),
 }
 
 /// Deadlines in order of time.

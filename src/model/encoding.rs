@@ -18,20 +18,27 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::State;
+use crate::agent::Agents;
 use crate::command::Entry;
-use crate::export::Batch;
+use crate::export::{Batch, version_of};
+use crate::extension::Extension;
 use crate::id::{Identity, RoomName};
 use crate::participant::{DataBlobs, Participant, Presence};
 use crate::region::{Regions, Stamps};
-use crate::room::Room;
+use crate::room::{Room, RoomServices};
+use crate::webhook::Outbox;
 
 /// The newest version. Each has what the one before has, and appends: version 2 `Command::NodeLost`,
 /// `Command::RemoveNode` and `NodeState::Lost`, version 3 `Command::Depart`, version 4
 /// `Command::NodeLostTo` and `Command::ReleaseAddresses`, version 5 `Command::NodeLostIn` and
 /// `Command::NodeReturns`, version 6 `Command::PutRoom`, `Command::StoreDataBlob` and, behind the state
 /// in a snapshot, the participants' data blobs. Version 7 appends `Command::Rejoin`, `Command::Region` and,
-/// behind the data blobs, what the state knows of regions.
-pub const VERSION: u8 = 7;
+/// behind the data blobs, what the state knows of regions. Version 8 appends the commands for agents,
+/// webhooks and extensions of participants, and their state behind that of regions.
+pub const VERSION: u8 = 8;
+
+/// The first version that knows agents, webhooks and extensions.
+pub const SERVICES_SINCE: u8 = 8;
 
 /// The first version that knows regions.
 pub const REGIONS_SINCE: u8 = 7;
@@ -86,11 +93,15 @@ pub fn encode_snapshot(state: &State) -> Vec<u8> {
 
 fn write_snapshot<W: Write>(state: &State, writer: W) -> postcard::Result<W> {
     let regions = StoredRegions::of(state);
-    let version = if regions == StoredRegions::default() {
-        snapshot_version(state)
-    } else {
-        REGIONS_SINCE
-    };
+    let services = StoredServices::of(state);
+    let version =
+        if services != StoredServices::default() || state.requests.has_rejection_of_services() {
+            SERVICES_SINCE
+        } else if regions == StoredRegions::default() {
+            snapshot_version(state)
+        } else {
+            REGIONS_SINCE
+        };
     let mut writer = postcard::to_io(&(version, state), writer)?;
     if version >= DATA_BLOBS_SINCE {
         writer = postcard::to_io(&stored_blobs(state), writer)?;
@@ -98,13 +109,16 @@ fn write_snapshot<W: Write>(state: &State, writer: W) -> postcard::Result<W> {
     if version >= REGIONS_SINCE {
         writer = postcard::to_io(&regions, writer)?;
     }
+    if version >= SERVICES_SINCE {
+        writer = postcard::to_io(&services, writer)?;
+    }
     Ok(writer)
 }
 
 /// Bytes of a message of the feed between regions.
 #[must_use]
 pub fn encode_batch(batch: &Batch) -> Vec<u8> {
-    encode(REGIONS_SINCE, batch)
+    encode(version_of(&batch.records, &batch.withdrawn), batch)
 }
 
 /// The message that [`encode_batch`] was given.
@@ -116,6 +130,64 @@ pub fn decode_batch(bytes: &[u8]) -> Result<Batch, DecodeError> {
 #[must_use]
 pub fn encoded_len(value: &impl Serialize) -> usize {
     postcard::experimental::serialized_size(value).expect("every value has an encoding")
+}
+
+/// A number that names a value: the first 64 bits of the SHA-256 of its encoding.
+#[must_use]
+pub fn digest(value: &impl Serialize) -> u64 {
+    postcard::to_io(value, Hasher(Sha256::new()))
+        .expect("every value has an encoding")
+        .finish()
+}
+
+/// What version 8 adds to a state.
+#[derive(PartialEq, Default, Serialize, Deserialize)]
+struct StoredServices {
+    agents: Agents,
+    outbox: Outbox,
+    rooms: Vec<(RoomName, RoomServices)>,
+    extensions: Vec<(RoomName, Identity, Extension)>,
+}
+
+impl StoredServices {
+    fn of(state: &State) -> Self {
+        let mut stored = Self {
+            agents: state.agents.clone(),
+            outbox: state.outbox.clone(),
+            ..Self::default()
+        };
+        for (name, room) in &state.rooms {
+            if room.services != RoomServices::default() {
+                stored.rooms.push((name.clone(), room.services.clone()));
+            }
+            let extended = room
+                .participants
+                .values()
+                .filter(|one| one.extension != Extension::default());
+            stored.extensions.extend(
+                extended.map(|one| (name.clone(), one.identity.clone(), one.extension.clone())),
+            );
+        }
+        stored
+    }
+
+    fn restore(self, state: &mut State) {
+        (state.agents, state.outbox) = (self.agents, self.outbox);
+        for (name, services) in self.rooms {
+            let Some(room) = state.rooms.get_mut(&name) else {
+                continue;
+            };
+            Arc::make_mut(room).services = services.clone();
+            for (id, dispatch) in &services.dispatches {
+                state.index_dispatch((&name, id), None, Some(dispatch));
+            }
+        }
+        for (room, identity, extension) in self.extensions {
+            if let Some(participant) = participant_mut(state, &room, &identity) {
+                participant.extension = extension;
+            }
+        }
+    }
 }
 
 /// What version 7 adds to a state.
@@ -212,10 +284,15 @@ fn snapshot_version(state: &State) -> u8 {
 
 /// The state that [`encode_snapshot`] of this or an earlier version was given.
 pub fn decode_snapshot(bytes: &[u8]) -> Result<State, DecodeError> {
-    let ((mut state, stored), regions): ((State, StoredBlobs<'_>), StoredRegions) =
+    type Version7<'a> = ((State, StoredBlobs<'a>), StoredRegions);
+    let (((mut state, stored), regions), services): (Version7<'_>, StoredServices) =
         match bytes.first() {
-            Some(&DATA_BLOBS_SINCE) => (decode(bytes)?, StoredRegions::default()),
-            Some(REGIONS_SINCE..) => decode(bytes)?,
+            Some(&DATA_BLOBS_SINCE) => (
+                (decode(bytes)?, StoredRegions::default()),
+                StoredServices::default(),
+            ),
+            Some(&REGIONS_SINCE) => (decode(bytes)?, StoredServices::default()),
+            Some(SERVICES_SINCE..) => decode(bytes)?,
             _ => return decode(bytes),
         };
     for (room, identity, blobs) in stored {
@@ -224,6 +301,7 @@ pub fn decode_snapshot(bytes: &[u8]) -> Result<State, DecodeError> {
         }
     }
     regions.restore(&mut state);
+    services.restore(&mut state);
     Ok(state)
 }
 
@@ -234,16 +312,25 @@ pub fn state_hash(state: &State) -> u64 {
     // Postcard writes a few bytes at a time; the hash likes whole blocks.
     let writer = BufWriter::with_capacity(8 * 1024, Hasher(Sha256::new()));
     let writer = write_snapshot(state, writer).expect("every state has an encoding");
-    let Hasher(hash) = writer
+    writer
         .into_inner()
-        .unwrap_or_else(|_| unreachable!("hashing does not fail"));
-    let digest: [u8; 32] = hash.finalize().into();
-    u64::from_be_bytes([
-        digest[0], digest[1], digest[2], digest[3], digest[4], digest[5], digest[6], digest[7],
-    ])
+        .unwrap_or_else(|_| unreachable!("hashing does not fail"))
+        .finish()
 }
 
 struct Hasher(Sha256);
+
+impl Hasher {
+    fn finish(self) -> u64 {
+        u64::from_be_bytes(
+            *self
+                .0
+                .finalize()
+                .first_chunk()
+                .expect("SHA-256 has 32 bytes"),
+        )
+    }
+}
 
 impl Write for Hasher {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

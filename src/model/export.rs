@@ -4,18 +4,25 @@
 //! regions, tombstones, revocations and the settings of rooms. It never exports an imported
 //! participant. The feed between two regions carries the differences between two states.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::State;
+use crate::agent::{Dispatch, Worker};
 use crate::cluster::Node;
-use crate::id::{Identity, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis};
+use crate::encoding::{REGIONS_SINCE, SERVICES_SINCE};
+use crate::extension::{Extension, FORWARDED_HOME};
+use crate::id::{
+    DispatchId, Identity, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis, WorkerId,
+};
 use crate::map::Map;
-use crate::participant::{DataBlobs, Participant, Presence};
+use crate::participant::{DataBlobs, LeaveReason, Participant, Presence};
 use crate::permission::Revocation;
 use crate::region::{Founding, RegionRecord, Report, Stamps, Subject, Tombstone};
 use crate::room::{Room, RoomOptions};
+use crate::webhook::Webhook;
 
 /// Names a record. A record depends only on records with lower keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
@@ -34,6 +41,12 @@ pub enum Key {
     Room(RoomName),
     /// A participant.
     Participant(RoomName, Identity),
+    /// A worker. Since encoding version 8, as all that follow.
+    Worker(WorkerId),
+    /// A dispatch.
+    Dispatch(RoomName, DispatchId),
+    /// A room's own webhooks.
+    Webhooks(RoomName),
 }
 
 /// One value of an export.
@@ -53,6 +66,39 @@ pub enum Record {
     Room(Box<RoomHeader>),
     /// One of its participants, and the fields that the participant's own encoding leaves out.
     Participant(RoomName, Arc<Participant>, Presence, DataBlobs),
+    /// The same with an extension. Since encoding version 8, as all that follow.
+    ExtendedParticipant(
+        RoomName,
+        Arc<Participant>,
+        Presence,
+        DataBlobs,
+        Box<Extension>,
+    ),
+    /// A worker at one of its nodes.
+    Worker(WorkerId, Arc<Worker>),
+    /// A dispatch that it schedules.
+    Dispatch(RoomName, DispatchId, Dispatch),
+    /// A room's own webhooks.
+    Webhooks(RoomName, BTreeSet<Webhook>),
+}
+
+/// The encoding version that first knew all of these.
+pub(crate) fn version_of(records: &[Record], withdrawn: &[Key]) -> u8 {
+    let is_new = |record: &Record| match record {
+        Record::ExtendedParticipant(..)
+        | Record::Worker(..)
+        | Record::Dispatch(..)
+        | Record::Webhooks(..) => true,
+        Record::Tombstone(_, tombstone) => tombstone.reason == LeaveReason::Migration,
+        _ => false,
+    };
+    let is_new_key =
+        |key: &Key| matches!(key, Key::Worker(_) | Key::Dispatch(..) | Key::Webhooks(_));
+    if records.iter().any(is_new) || withdrawn.iter().any(is_new_key) {
+        SERVICES_SINCE
+    } else {
+        REGIONS_SINCE
+    }
 }
 
 impl Record {
@@ -66,7 +112,11 @@ impl Record {
             Self::Tombstone(subject, _) => Key::Tombstone(subject.clone()),
             Self::Revocation(room, identity, _) => Key::Revocation(room.clone(), identity.clone()),
             Self::Room(header) => Key::Room(header.name.clone()),
-            Self::Participant(room, participant, ..) => {
+            Self::Worker(id, _) => Key::Worker(id.clone()),
+            Self::Dispatch(room, id, _) => Key::Dispatch(room.clone(), id.clone()),
+            Self::Webhooks(room, _) => Key::Webhooks(room.clone()),
+            Self::Participant(room, participant, ..)
+            | Self::ExtendedParticipant(room, participant, ..) => {
                 Key::Participant(room.clone(), participant.identity.clone())
             }
         }
@@ -154,35 +204,33 @@ impl State {
                 old.map(|room| before.header(room)),
                 new.map(|room| self.header(room)),
             );
-            let [old, new] = [old, new].map(|room| {
-                room.map(|room| room.participants.clone())
-                    .unwrap_or_default()
-            });
-            batch.add_changes(&old, &new, |_, participant| {
-                let Participant {
-                    presence,
-                    data_blobs,
-                    ..
-                } = &**participant;
-                presence.imported_from.is_none().then(|| {
-                    let participant = Arc::clone(participant);
-                    Record::Participant(
-                        name.clone(),
-                        participant,
-                        presence.clone(),
-                        data_blobs.clone(),
-                    )
-                })
-            });
+            batch.add_contents(name, [old, new]);
         }
+        batch.add_changes(
+            &before.agents.workers,
+            &self.agents.workers,
+            |id, worker| {
+                let is_own = [self, before]
+                    .iter()
+                    .any(|state| state.nodes.contains_key(&worker.node));
+                is_own.then(|| Record::Worker(id.clone(), Arc::clone(worker)))
+            },
+        );
         Some(batch)
     }
 
     /// Whether this region serves a client in a room.
     pub(crate) fn is_occupied(&self, room: &Room) -> bool {
-        let mut presences = room.participants.values().map(|one| &one.presence);
-        room.homes.keys().any(|home| self.nodes.contains_key(home))
-            && presences.any(|one| one.imported_from.is_none() && !one.awaits_client)
+        let people = room
+            .participants
+            .values()
+            .filter(|one| one.extension.job.is_none());
+        room.homes
+            .keys()
+            .any(|home| self.nodes.contains_key(home) || *home == FORWARDED_HOME)
+            && people
+                .map(|one| &one.presence)
+                .any(|one| one.imported_from.is_none() && !one.awaits_client)
     }
 
     fn header(&self, room: &Room) -> Record {
@@ -200,6 +248,40 @@ impl State {
 }
 
 impl Batch {
+    fn add_contents(&mut self, name: &RoomName, rooms: [Option<&Arc<Room>>; 2]) {
+        let [old, new] = rooms.map(|room| {
+            room.map(|room| room.participants.clone())
+                .unwrap_or_default()
+        });
+        self.add_changes(&old, &new, |_, one| {
+            (one.presence.imported_from.is_none() && !one.is_forwarded()).then(|| {
+                let (name, presence, blobs) =
+                    (name.clone(), one.presence.clone(), one.data_blobs.clone());
+                if one.extension == Extension::default() {
+                    return Record::Participant(name, Arc::clone(one), presence, blobs);
+                }
+                Record::ExtendedParticipant(
+                    name,
+                    Arc::clone(one),
+                    presence,
+                    blobs,
+                    Box::new(one.extension.clone()),
+                )
+            })
+        });
+        let [old, new] =
+            rooms.map(|room| room.map(|room| room.services.clone()).unwrap_or_default());
+        self.add_changes(&old.dispatches, &new.dispatches, |id, dispatch| {
+            dispatch
+                .imported_from
+                .is_none()
+                .then(|| Record::Dispatch(name.clone(), id.clone(), dispatch.clone()))
+        });
+        let [old, new] = [old.webhooks, new.webhooks]
+            .map(|all| (!all.is_empty()).then(|| Record::Webhooks(name.clone(), all)));
+        self.add(old, new);
+    }
+
     fn add_changes<K: Ord, V: PartialEq>(
         &mut self,
         old: &Map<K, V>,

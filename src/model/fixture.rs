@@ -11,6 +11,8 @@
 //! let restarted = Node { boot: BootId(2), ..node(1) };
 //! ```
 
+pub mod services;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::{Node, NodeState};
@@ -122,7 +124,7 @@ pub fn track(sid: &str) -> Track {
         disable_red: false,
         encryption: Encryption::None,
         stream: String::new(),
-        audio_features: Vec::new(),
+        features: Vec::new(),
         backup_codec_policy: 0,
         codecs: Vec::new(),
         announced: true,

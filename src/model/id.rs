@@ -54,6 +54,18 @@ text_id!(
     ParticipantSid
 );
 text_id!(
+    /// `AW_…`: one connection of an agent's worker.
+    WorkerId
+);
+text_id!(
+    /// `AD_…`: a room's request for an agent.
+    DispatchId
+);
+text_id!(
+    /// `AJ_…`: one attempt of an agent's job.
+    JobId
+);
+text_id!(
     /// `TR_…`: a published track.
     TrackSid
 );

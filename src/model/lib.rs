@@ -6,6 +6,7 @@
 //! read [`State`] snapshots and the ordered [`event::Event`]s. Nothing here knows a clock, a socket
 //! or a random number: those arrive as fields of commands.
 
+pub mod agent;
 pub mod apply;
 pub mod cluster;
 pub mod command;
@@ -13,6 +14,7 @@ pub mod deadline;
 pub mod encoding;
 pub mod event;
 pub mod export;
+pub mod extension;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod id;
@@ -27,5 +29,6 @@ pub mod request;
 pub mod room;
 pub mod track;
 pub mod unit;
+pub mod webhook;
 
 pub use apply::State;

@@ -4,10 +4,13 @@
 //! is a change of the state machine: all nodes must apply the same limits, so it takes a new version
 //! of [`crate::encoding`]. What users may be granted within them is checked at the edge.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use crate::agent::AgentRequest;
 use crate::command::Rejection;
+use crate::encoding::encoded_len;
 use crate::track::Track;
+use crate::webhook::Webhook;
 
 /// Rooms in one region.
 pub const ROOMS_MAX: usize = 1_000_000;
@@ -69,6 +72,41 @@ pub const CONFLICT_BYTES_MAX: usize = 16 * 1024;
 /// Times that a participant may join again under one sid.
 pub const REJOINS_MAX: u8 = 63;
 
+/// Agents' workers that a region knows.
+pub const WORKERS_MAX: usize = 4_096;
+/// Dispatches of one room. Finished ones make room for new ones.
+pub const DISPATCHES_MAX: usize = 64;
+/// Jobs of one dispatch.
+pub const JOBS_MAX: usize = 1_024;
+/// Webhooks of one room or node.
+pub const WEBHOOKS_MAX: usize = 32;
+/// Bytes of a webhook's URL and filters.
+pub const WEBHOOK_BYTES_MAX: usize = 4_096;
+/// Receivers for which events wait.
+pub const RECEIVERS_MAX: usize = 4_096;
+/// Bytes of the events that wait in one region.
+pub const OUTBOX_BYTES_MAX: usize = 64 << 20;
+/// Bytes of a data track's description.
+pub const DATA_TRACK_BYTES_MAX: usize = 2_048;
+/// Rooms that one participant is forwarded to.
+pub const FORWARDS_MAX: usize = 256;
+
+/// Refuses a request for an agent with too long parts.
+pub fn check_agent(request: &AgentRequest) -> Result<(), Rejection> {
+    check_name("bytes of an agent's name", &request.agent_name)?;
+    check_name("bytes of an agent's deployment", &request.deployment)?;
+    check_metadata(&request.metadata)?;
+    check_attributes(&request.attributes)
+}
+
+/// Refuses too many or too long webhooks.
+pub fn check_webhooks(webhooks: &BTreeSet<Webhook>) -> Result<(), Rejection> {
+    check("webhooks", webhooks.len(), WEBHOOKS_MAX)?;
+    webhooks
+        .iter()
+        .try_for_each(|one| check("bytes of a webhook", encoded_len(one), WEBHOOK_BYTES_MAX))
+}
+
 /// Refuses more than `max` of something.
 pub fn check(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
     if count <= max {
@@ -103,7 +141,7 @@ pub fn check_track(track: &Track) -> Result<(), Rejection> {
     check_name("bytes of a track's sid", track.sid.as_str())?;
     check_name("bytes of a track's name", &track.name)?;
     check_name("bytes of a track's stream", &track.stream)?;
-    check("audio features", track.audio_features.len(), 64)?;
+    check("features of a track", track.features.len(), 64)?;
     check("codecs of a track", track.codecs.len(), CODECS_MAX)?;
     for codec in &track.codecs {
         for text in [&codec.mime, &codec.fmtp, &codec.cid, &codec.mid] {

@@ -13,6 +13,8 @@ pub enum Channel {
     Lossy,
     /// `_data_track`: as lossy.
     DataTrack,
+    /// Any channel with a label of the application's own. A node only receives on it.
+    Custom,
 }
 
 /// What a client does other than its descriptions say, as far as it matters for codecs.
@@ -24,6 +26,8 @@ pub struct Quirks {
     pub no_h264: bool,
     /// It offers only those codecs again that an answer left it, also for other tracks.
     pub forgets_codecs: bool,
+    /// It does not take the metadata off video frames, so the node does.
+    pub no_packet_trailer: bool,
 }
 
 /// What a subscriber wants of a track.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::extension::Extension;
 use crate::id::{Epoch, Identity, NodeId, ParticipantSid, Region, TrackSid, UnixMillis};
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::track::Track;
@@ -105,6 +106,9 @@ pub struct Participant {
     /// Its region and its client's state. Snapshots have it behind the state too.
     #[serde(skip)]
     pub presence: Presence,
+    /// Snapshots have it behind the state too.
+    #[serde(skip)]
+    pub extension: Extension,
 }
 
 /// Which region serves a participant, and whether its client is there. Since encoding version 7.
@@ -119,6 +123,13 @@ pub struct Presence {
 }
 
 impl Presence {
+    /// Whether it is another region's record of a client before the one with these `rejoins`. A departure
+    /// from it would not end the newer record, so the participant would come back without a client.
+    #[must_use]
+    pub fn is_copy_before(&self, rejoins: u8) -> bool {
+        self.imported_from.is_some() && rejoins > self.rejoins
+    }
+
     /// Whether it is imported from this region.
     #[must_use]
     pub fn is_from(&self, region: &Region) -> bool {
@@ -181,4 +192,6 @@ pub enum LeaveReason {
     ConnectionTimeout = 14,
     /// Media transport failed.
     MediaFailure = 15,
+    /// Moved to another room. Since encoding version 8.
+    Migration = 8,
 }

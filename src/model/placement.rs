@@ -93,16 +93,28 @@ impl State {
     /// region once, at the room's gateway. The gateway feeds the nodes of its region.
     #[must_use]
     pub fn relays<'a>(&self, room: &'a Room, track: &TrackSid) -> Cow<'a, BTreeSet<Route>> {
+        let mut routes = room
+            .routes
+            .get(track)
+            .map(Cow::Borrowed)
+            .unwrap_or_default();
+        if let Some((publisher, _)) = room.track(track) {
+            if publisher.is_forwarded() {
+                return Cow::default();
+            }
+            for route in self
+                .forwarded_to(publisher, track)
+                .filter_map(|(_, to)| route(to, publisher))
+            {
+                routes.to_mut().insert(route);
+            }
+        }
         if self.regions.own.is_none() {
-            return room
-                .routes
-                .get(track)
-                .map(Cow::Borrowed)
-                .unwrap_or_default();
+            return routes;
         }
         let region_of = |id| self.node(id).map(|node| &node.region);
         let mut relays = BTreeSet::new();
-        for route in room.routes.get(track).into_iter().flatten() {
+        for route in routes.iter() {
             let entered = region_of(route.to).filter(|to| Some(*to) != region_of(route.from));
             let gateway = entered.and_then(|region| self.gateway(&room.name, region));
             let gateway = gateway.unwrap_or(route.to);
@@ -118,6 +130,22 @@ impl State {
             }
         }
         Cow::Owned(relays)
+    }
+
+    /// The other rooms in which a forwarded track has subscribers, with those subscribers' nodes.
+    /// [`Self::relays`] of the track's own room includes these nodes.
+    pub fn forwarded_to<'a>(
+        &'a self,
+        publisher: &'a Participant,
+        track: &'a TrackSid,
+    ) -> impl Iterator<Item = (&'a RoomName, NodeId)> {
+        publisher.extension.forwards.keys().flat_map(move |name| {
+            let routes = self.rooms.get(name).and_then(|room| room.routes.get(track));
+            routes
+                .into_iter()
+                .flatten()
+                .map(move |route| (name, route.to))
+        })
     }
 
     /// The node through which a room's media enters a region: by rendezvous hashing among the serving

@@ -138,6 +138,16 @@ impl Requests {
         self.records.is_empty()
     }
 
+    /// Whether an answer needs encoding version 8.
+    pub(crate) fn has_rejection_of_services(&self) -> bool {
+        self.records.values().any(|record| {
+            matches!(
+                record.answer,
+                Answer::Refused(Rejection::DispatchNotFound | Rejection::ParticipantExists)
+            )
+        })
+    }
+
     fn insert(&mut self, record: Record) {
         self.revisions.insert(record.id, record.revision);
         self.records.insert(record.revision, record);

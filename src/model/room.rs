@@ -5,11 +5,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Epoch, Identity, NodeId, RoomName, RoomSid, TrackSid, UnixMillis, Version};
+use crate::agent::{AgentRequest, Dispatch, Job};
+use crate::id::{
+    DispatchId, Epoch, Identity, NodeId, RoomName, RoomSid, TrackSid, UnixMillis, Version,
+};
 use crate::map::Map;
 use crate::participant::Participant;
 use crate::region::{Stamp, Stamps};
 use crate::track::Track;
+use crate::webhook::Webhook;
 
 /// Options of a room (`CreateRoomRequest`, `RoomConfiguration`).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
@@ -54,7 +58,7 @@ pub struct Room {
     pub metadata: String,
     /// When it was created.
     pub created_at: UnixMillis,
-    /// When it is to be closed for want of people; `None` while somebody is in.
+    /// When it is to be closed for want of people; `None` while it has a participant that is no job's agent.
     pub close_at: Option<UnixMillis>,
     /// Changes applied to it so far.
     pub version: Version,
@@ -74,6 +78,67 @@ pub struct Room {
     /// See [`Room::stamps`]. Snapshots have it behind the state ([`crate::encoding`]).
     #[serde(skip)]
     pub(crate) written: Option<Arc<Stamps>>,
+    /// Snapshots have it behind the state too.
+    #[serde(skip)]
+    pub services: RoomServices,
+}
+
+/// A room's agents and its own webhooks. Since encoding version 8.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct RoomServices {
+    /// Its dispatches.
+    pub dispatches: Map<DispatchId, Dispatch>,
+    /// They get its events, besides the webhooks of the nodes.
+    pub webhooks: BTreeSet<Webhook>,
+}
+
+/// What a token or a request adds to a room's [`RoomServices`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct RoomSetup {
+    /// Agents to dispatch.
+    pub agents: Vec<Arc<AgentRequest>>,
+    /// The client has asked for them before, so only a new room gets them.
+    pub is_repeated: bool,
+    /// Webhooks to add.
+    pub webhooks: BTreeSet<Webhook>,
+}
+
+/// What clients and backends see of a room.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct RoomSummary {
+    /// Its name.
+    pub name: RoomName,
+    /// Its sid.
+    pub sid: RoomSid,
+    /// The rest, which some events leave out.
+    pub details: Option<RoomDetails>,
+}
+
+/// See [`RoomSummary`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct RoomDetails {
+    /// Its options, without tags.
+    pub options: RoomOptions,
+    /// Its metadata.
+    pub metadata: String,
+    /// When it was created.
+    pub created_at: UnixMillis,
+    /// Its version.
+    pub version: Version,
+    /// Participants that count toward its limit.
+    pub participants: u32,
+    /// Participants with tracks.
+    pub publishers: u32,
+}
+
+impl RoomSummary {
+    pub(crate) fn name_only(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            sid: self.sid.clone(),
+            details: None,
+        }
+    }
 }
 
 impl Default for RoomOptions {
@@ -140,7 +205,49 @@ impl Room {
             routes: Map::new(),
             epoch_max: Epoch(0),
             written: None,
+            services: RoomServices::default(),
         }
+    }
+
+    /// Costs a walk over its participants.
+    #[must_use]
+    pub fn summary(&self) -> RoomSummary {
+        let count = |counts: fn(&Participant) -> bool| {
+            self.participants.values().filter(|one| counts(one)).count() as u32
+        };
+        let details = RoomDetails {
+            options: RoomOptions {
+                tags: BTreeMap::new(),
+                ..self.options
+            },
+            metadata: self.metadata.clone(),
+            created_at: self.created_at,
+            version: self.version,
+            participants: count(Participant::takes_place),
+            publishers: count(|one| !one.tracks.is_empty()),
+        };
+        RoomSummary {
+            name: self.name.clone(),
+            sid: self.sid.clone(),
+            details: Some(details),
+        }
+    }
+
+    /// Whether the agent of a job's present attempt is in the room.
+    #[must_use]
+    pub fn has_agent_of(&self, job: &Job) -> bool {
+        self.participants
+            .get(&job.identity)
+            .is_some_and(|one| one.extension.job == Some(job.id()))
+    }
+
+    /// The participant that a job is for, while it is in the room.
+    #[must_use]
+    pub fn target_of(&self, job: &Job) -> Option<&Arc<Participant>> {
+        let (identity, sid) = job.target.as_ref()?;
+        self.participants
+            .get(identity)
+            .filter(|one| one.sid == *sid)
     }
 
     /// When its options and its metadata were written.

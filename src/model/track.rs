@@ -151,8 +151,8 @@ pub struct Track {
     pub encryption: Encryption,
     /// Stream it belongs to, for synchronised playback.
     pub stream: String,
-    /// `livekit.AudioTrackFeature` numbers.
-    pub audio_features: Vec<i32>,
+    /// `livekit.AudioTrackFeature` numbers for audio, `livekit.PacketTrailerFeature` numbers for video.
+    pub features: Vec<i32>,
     /// `livekit.BackupCodecPolicy` number.
     pub backup_codec_policy: i32,
     /// Encodings; the first is the primary.

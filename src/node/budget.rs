@@ -86,6 +86,7 @@ impl WriteBudget {
 pub fn size(command: &Command) -> usize {
     match command {
         Command::Join(_)
+        | Command::JoinWith(..)
         | Command::Rejoin(_)
         | Command::Activate { .. }
         | Command::Leave { .. }

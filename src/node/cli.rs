@@ -18,6 +18,7 @@ mod cluster;
 mod demo;
 mod dev;
 mod keys;
+mod livekit;
 mod node;
 mod region;
 mod token;
@@ -38,6 +39,11 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Runs a node of a cluster.
     Start(ConfigArgs),
+    /// Runs a node that is a cluster by itself. A command line of `livekit-server` does the same.
+    Single(ConfigArgs),
+    /// Configuration files.
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Founds a cluster, joins one, shows its state, removes a node from it.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -56,7 +62,20 @@ enum Command {
     Token(token::TokenCommand),
     /// Writes the reference page of the configuration.
     #[command(hide = true)]
-    ConfigReference,
+    ConfigReference {
+        /// Writes the table of LiveKit's keys instead.
+        #[arg(long)]
+        livekit: bool,
+    },
+}
+
+#[derive(Subcommand)]
+enum ConfigCommand {
+    /// Reads a file as a start would, and lists its keys without effect. Fails if it is not valid.
+    Check {
+        /// A YAML file of Flotilla or LiveKit.
+        file: PathBuf,
+    },
 }
 
 /// Where the configuration comes from.
@@ -87,7 +106,7 @@ struct ConfigArgs {
     port: Option<u16>,
     /// First UDP port of media.
     #[arg(long, value_name = "PORT", env = "UDP_PORT")]
-    udp_port: Option<u16>,
+    udp_port: Option<String>,
     /// Address offered to clients for media.
     #[arg(long, value_name = "IP", env = "NODE_IP")]
     node_ip: Option<String>,
@@ -100,12 +119,22 @@ struct ConfigArgs {
     /// Data folder.
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
+    /// Any key of the configuration. `--rtc.tcp_port 7881` is short for `--set rtc.tcp_port=7881`.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = livekit::parse_setting)]
+    set: Vec<(String, Value)>,
+    /// An unknown key gives a warning, not an error.
+    #[arg(long)]
+    disable_strict_config: bool,
 }
 
 impl ConfigArgs {
-    fn overrides(&self) -> anyhow::Result<Vec<(&'static str, Value)>> {
+    fn overrides(&self) -> anyhow::Result<Vec<(&str, Value)>> {
         let text = |text: &str| Value::String(text.to_owned());
-        let mut given = Vec::new();
+        let mut given: Vec<_> = self
+            .set
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.clone()))
+            .collect();
         if let Some(keys) = &self.keys {
             let keys = serde_norway::from_str(keys).context("--keys")?;
             given.push(("keys", keys));
@@ -117,9 +146,13 @@ impl ConfigArgs {
             let list = self.bind.iter().map(|address| text(address)).collect();
             given.push(("bind_addresses", Value::Sequence(list)));
         }
+        given.extend(
+            self.udp_port
+                .iter()
+                .map(|ports| setting("rtc.udp_port", ports)),
+        );
         let numbers = [
             ("port", self.port.map(u64::from)),
-            ("rtc.udp_port", self.udp_port.map(u64::from)),
             ("cluster.node_id", self.node_id),
         ];
         for (key, number) in numbers {
@@ -149,14 +182,25 @@ impl ConfigArgs {
     /// are the command's own, for what none of them sets.
     fn load(&self, defaults: &[(&'static str, Value)]) -> anyhow::Result<Config> {
         let overrides = self.overrides()?;
-        let environment = |name: &str| std::env::var(name).ok();
-        Ok(Config::load_over(
+        let environment = |name: &str| match name {
+            strict::LENIENT if self.disable_strict_config => Some("true".to_owned()),
+            _ => std::env::var(name).ok(),
+        };
+        let mut config = Config::load_over(
             defaults,
             self.config.as_deref(),
             self.config_body.as_deref(),
             &overrides,
             environment,
-        )?)
+        )?;
+        for key in
+            std::env::vars_os().filter_map(|(name, _)| strict::ignored_variable(name.to_str()?))
+        {
+            if !config.ignored.contains(&key) {
+                config.ignored.push(key);
+            }
+        }
+        Ok(config)
     }
 }
 
@@ -170,34 +214,55 @@ fn setting(key: &'static str, value: impl ToString) -> (&'static str, Value) {
 /// # Errors
 /// What went wrong and what to do about it.
 pub fn run() -> anyhow::Result<()> {
-    match Cli::parse().command {
+    let has_config = ["LIVEKIT_CONFIG", "LIVEKIT_KEYS"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some());
+    match Cli::parse_from(livekit::translate(
+        std::env::args_os().collect(),
+        has_config,
+    ))
+    .command
+    {
         Command::Dev(args) => dev::run(args),
         Command::Demo(args) => demo::run(args),
-        Command::Start(args) => start(&args),
+        Command::Start(args) => start(args.load(&[])?, Founding::Never),
+        Command::Single(args) => livekit::single(&args),
+        Command::Config(ConfigCommand::Check { file }) => livekit::check(&ConfigArgs {
+            config: Some(file),
+            ..ConfigArgs::default()
+        }),
         Command::Cluster(command) => cluster::run(command),
         Command::Node(command) => node::run(command),
         Command::Region(command) => region::run(command),
         Command::Admin(args) => runtime()?.block_on(admin::run(args)),
         Command::GenerateKeys => keys::run(),
         Command::Token(command) => token::run(command),
-        Command::ConfigReference => {
-            print(&reference::render());
+        Command::ConfigReference { livekit } => {
+            print(&if livekit {
+                reference::livekit_table()
+            } else {
+                reference::render()
+            });
             Ok(())
         }
     }
 }
 
-fn start(args: &ConfigArgs) -> anyhow::Result<()> {
-    let config = args.load(&[])?;
+fn start(config: Config, founding: Founding) -> anyhow::Result<()> {
     telemetry::start_logging(&config.log_level, config.log_json)?;
     telemetry::warn_of_ignored_keys(&config);
+    require_keys(&config)?;
+    serve(config, founding)
+}
+
+fn require_keys(config: &Config) -> anyhow::Result<()> {
     if config.keys.is_empty() {
         anyhow::bail!(
             "no API key is configured: without one nobody can join. \
              `flotilla generate-keys` prints one for `keys`"
         );
     }
-    serve(config, Founding::Never)
+    Ok(())
 }
 
 /// Runs a node until it ends.

@@ -4,7 +4,7 @@
 //! `cli` loads it, `run` hands it round in an `Arc`. [`ClusterConfig`] must be equal on all nodes:
 //! its hash is compared when a node joins. [`keys`] is the table of all keys.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ pub mod keys;
 mod limit;
 pub mod reference;
 mod region;
+mod services;
 pub mod strict;
 mod value;
 
@@ -27,6 +28,7 @@ pub use connectivity::{Connectivity, TurnConfig};
 use limit::NodeFile;
 pub use limit::{LimitConfig, Network, NodeLimits};
 pub use region::RegionConfig;
+pub use services::{Services, Webhooks};
 pub use value::parse_duration;
 use value::{IpList, Period, PortRange};
 
@@ -254,6 +256,8 @@ pub struct Config {
     pub demo_kill: bool,
     /// Participants may store data blobs for each other.
     pub data_blobs: bool,
+    /// Webhooks, agents, data tracks and named room configurations.
+    pub services: Services,
     /// Most participants here; 0: no limit.
     pub participants_max: u32,
     /// Bits per second. Clients that read reliable data more slowly miss messages; 0: none does.
@@ -441,7 +445,9 @@ impl Config {
             (None, Some(body)) => parse_yaml("the configuration given as text", body)?,
             (None, None) => Value::Mapping(serde_norway::Mapping::new()),
         };
-        let ignored = strict::check(&root)?;
+        let is_strict = environment(strict::LENIENT).as_deref() != Some("true");
+        // Before a variable can replace a section of the wrong shape.
+        strict::check(&root, is_strict)?;
         strict::overlay(&mut root, &environment);
         if let Some(text) = environment("LIVEKIT_KEYS") {
             let keys = parse_yaml("LIVEKIT_KEYS", &text)?;
@@ -453,6 +459,7 @@ impl Config {
         for (path, value) in defaults {
             strict::set_default(&mut root, path, value.clone());
         }
+        let ignored = strict::check(&root, is_strict)?;
         Self::from_tree(root, ignored)
     }
 
@@ -461,7 +468,7 @@ impl Config {
         let NodeFile { limit } = typed(root.clone())?;
         limit.check()?;
         let connectivity = Connectivity::new(typed(root.clone())?)?;
-        let file: File = typed(root)?;
+        let (file, services): (File, _) = (typed(root.clone())?, typed(root)?);
         let mut keys = parse_keys(&file.keys)?;
         if let Some(path) = &file.key_file {
             let tree = parse_yaml(&path.display().to_string(), &read(path)?)?;
@@ -500,10 +507,7 @@ impl Config {
                 })
             })
             .collect::<Result<_, _>>()?;
-        if bind_addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
-            // It takes the port on every other address too.
-            bind_addresses = vec![Ipv6Addr::UNSPECIFIED.into()];
-        }
+        connectivity::collapse_wildcard(&mut bind_addresses);
         let floating = floating(&file.rtc, &bind_addresses, udp)?;
         access::check_api_keys(&keys, file.development)?;
         access::check_demo(&file.demo)?;
@@ -514,7 +518,7 @@ impl Config {
                 "cluster.node_id",
                 file.cluster.node_id.unwrap_or(1),
                 1,
-                u64::MAX,
+                flotilla_media::relay::link::NODE_ID_MAX,
             )?,
             regions: RegionConfig::new(
                 file.cluster.region_url,
@@ -537,6 +541,7 @@ impl Config {
                 None => bind_addresses.clone(),
             },
             connectivity,
+            services: Services::new(services, &keys)?,
             bind_addresses,
             shared_port: file.shared_port,
             keys,

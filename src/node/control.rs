@@ -36,6 +36,7 @@ pub mod rebalance;
 pub mod reconcile;
 pub mod register;
 pub mod takeovers;
+pub mod webhooks;
 
 use health::Outcomes;
 use reconcile::{Reconciler, ShardOrder};
@@ -77,7 +78,8 @@ impl Follower {
     /// Always: the group stopped, or the shards are gone.
     pub async fn run(mut self) -> anyhow::Result<()> {
         let mut feed = self.group.feed();
-        let mut reconciler = Reconciler::new(self.node, self.shards.handles().len());
+        let addresses = self.shards.handles().iter().map(|shard| shard.address);
+        let mut reconciler = Reconciler::with_addresses(self.node, addresses.collect());
         let mut state = feed.start().clone();
         self.restart(&mut reconciler, &state).await;
         let mut count = tokio::time::interval(COUNT_INTERVAL);

@@ -31,6 +31,7 @@ use crate::session::Sessions;
 use crate::session::connection::ConnectionIds;
 use crate::telemetry::Metrics;
 
+mod agent;
 mod body;
 mod demo;
 mod inflate;
@@ -110,6 +111,7 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .max_age(PREFLIGHT_AGE);
     Router::new()
         .route("/", get(health))
+        .route("/agent", get(agent::open))
         .merge(rtc::routes())
         .merge(regions::routes())
         .merge(twirp::routes())

@@ -14,10 +14,11 @@ use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, TrackSid};
 use flotilla_raft::Change;
 use flotilla_signal::data::DataOut;
+use flotilla_signal::room_service::rpc::caller_of;
 
 use tokio::sync::{Notify, oneshot};
 
-use crate::mesh::{Claims, Inbound, Mesh, proto};
+use crate::mesh::{Body, Claims, Inbound, Mesh, proto};
 use crate::receipt::Pending;
 use crate::session::handover::Checkpoints;
 use crate::session::inbox::{Inbox, Message};
@@ -25,6 +26,7 @@ use crate::session::lending::Lending;
 use crate::session::unmissed::Unmissed;
 use crate::telemetry::Metrics;
 
+pub mod calls;
 pub mod rooms;
 
 use rooms::{Outgoing, Rooms};
@@ -48,6 +50,7 @@ struct Shared {
     unmissed: Unmissed,
     /// Connections of former sessions whose paths are lent, until their borrowers ask.
     lending: Lending,
+    calls: calls::Calls,
     /// Touched by the feed task, by sessions and by the mesh; nothing waits while it is held.
     rooms: Mutex<Rooms>,
     /// Somebody is paused.
@@ -67,6 +70,7 @@ impl Hub {
                 checkpoints,
                 unmissed: Unmissed::default(),
                 lending: Lending::default(),
+                calls: Default::default(),
                 paused: Notify::new(),
             }),
         }
@@ -215,7 +219,19 @@ impl Hub {
 
     /// Sends a message of a local participant, or of the API, to all its readers.
     pub fn distribute(&self, name: &RoomName, message: Arc<DataOut>, pending: Pending) {
+        if let Some((_, caller)) = caller_of(
+            message.content,
+            message.destinations.first().map(Identity::as_str),
+        ) {
+            self.calls().answer(&caller, message.payload.clone());
+        }
         self.change(|rooms, now| rooms.distribute(now, name, message, pending));
+    }
+
+    /// The `PerformRpc` calls that wait here.
+    #[must_use]
+    pub fn calls(&self) -> &calls::Calls {
+        &self.shared.calls
     }
 
     /// Forgets what has been kept for long enough. To be called every few seconds.
@@ -236,6 +252,12 @@ impl Hub {
 
     /// Takes what another node sent.
     pub fn receive(&self, inbound: Inbound) {
+        if let Body::Data(data) = &inbound.body
+            && let Some((_, caller)) =
+                caller_of(data.content, data.destinations.first().map(String::as_str))
+        {
+            self.calls().answer(&caller, data.payload.clone());
+        }
         self.change(|rooms, now| rooms.receive(now, inbound));
     }
 

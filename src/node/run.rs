@@ -122,6 +122,7 @@ impl Node {
         let media = Media::start(&start, &member, ports.media, ports.beside)?;
         let region = Region::start(&start, &member, media, &mut tasks).await?;
         region.follow_others(&start, &clients, &mut tasks).await;
+        region.start_webhooks(&start, &clients, &mut tasks).await;
         let api = Api {
             start: &start,
             region: &region,

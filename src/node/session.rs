@@ -677,7 +677,7 @@ impl Task {
         let is_unsettled = self.is_unsettled;
         let node = self.node.clone();
         self.proposal = Some(Box::pin(async move {
-            if let Command::Join(join) = &command
+            if let Command::Join(join) | Command::JoinWith(join, _) = &command
                 && let Err(full) = node.remote.reserve_seat(join).await
             {
                 return (request, Err(CommitError::Rejected(full)));

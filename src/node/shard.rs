@@ -661,7 +661,7 @@ impl Shard {
                         share,
                     };
                     match channel {
-                        Channel::Reliable => inbox.deliver(message),
+                        Channel::Reliable | Channel::Custom => inbox.deliver(message),
                         Channel::Lossy | Channel::DataTrack => {
                             if !inbox.offer(message) {
                                 self.metrics.lossy_dropped.inc();

@@ -235,7 +235,13 @@ impl Port {
                     let (patience, memory) = (self.patience, self.memory.share());
                     return Stream::new(
                         socket,
-                        Activity::new(place, canonical(from)),
+                        Activity::new(
+                            place,
+                            canonical(from),
+                            self.metrics
+                                .connections
+                                .with_label_values(&[self.patience.port]),
+                        ),
                         patience,
                         memory,
                         self.metrics.clone(),

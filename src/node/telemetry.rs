@@ -20,6 +20,7 @@ use crate::config::Config;
 mod lines;
 mod regions;
 mod repeats;
+pub mod services;
 
 use lines::Lines;
 use repeats::Repeats;
@@ -178,6 +179,8 @@ pub struct Metrics {
     pub turn_allocations: IntGauge,
     /// TURN messages that were refused, by reason.
     pub turn_refused: Counters,
+    /// Those of webhooks and agents.
+    pub services: services::ServiceMetrics,
     /// Packets dropped for TCP clients that read too slowly.
     pub congestion_drops: Counters,
     /// Times the system would not accept a connection.
@@ -317,6 +320,7 @@ impl Metrics {
                 &["kind"],
             )?,
             turn_allocations: make.gauge("flotilla_turn_allocations", "TURN allocations")?,
+            services: services::ServiceMetrics::new(&make)?,
             turn_refused: make.counters(
                 "flotilla_turn_refused_total",
                 "TURN messages that were refused",

@@ -1,11 +1,13 @@
 //! What sessions and the room service are told by the node's configuration. Immutable.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_model::id::NodeId;
 use flotilla_model::room::RoomOptions;
 
 use crate::ice_servers::IceServer;
+use crate::room_config::RoomTemplate;
 use crate::token::Keys;
 
 /// LiveKit's server version whose wire behaviour we keep. Clients switch features on it, so it is
@@ -118,6 +120,10 @@ pub struct SessionConfig {
     pub remote_unmute: bool,
     /// Participants may keep data blobs for one another.
     pub data_blobs: bool,
+    /// Clients may publish data tracks.
+    pub data_tracks: bool,
+    /// Room configurations by name.
+    pub room_presets: BTreeMap<String, RoomTemplate>,
     /// Codecs that may be published, video first.
     pub enabled_codecs: Vec<EnabledCodec>,
     /// How often a client gets a new token.
@@ -169,6 +175,8 @@ impl SessionConfig {
             },
             remote_unmute: false,
             data_blobs: false,
+            data_tracks: true,
+            room_presets: BTreeMap::new(),
             enabled_codecs: vec![
                 codec("video/VP8"),
                 codec("video/H264"),

@@ -21,6 +21,7 @@ use prost::Message as _;
 use thiserror::Error;
 
 use crate::config::SessionConfig;
+use crate::room_config::RoomTemplate;
 use crate::token::{self, Claims, TokenError};
 
 /// A refusal before the upgrade: status and plain text.
@@ -106,6 +107,8 @@ pub struct JoinParameters {
     pub single_peer_connection: bool,
     /// Wants every track.
     pub auto_subscribe: bool,
+    /// The same for data tracks.
+    pub auto_subscribe_data: bool,
     /// Adapts to the size of its video elements.
     pub adaptive_stream: bool,
     /// Room of the query, which must be the token's.
@@ -161,6 +164,14 @@ pub fn connect(
     check(&claims, &parameters, config)?;
     if let Some(name) = publish_name(&query) {
         parameters.publishes_for = Some(become_publisher(&mut claims, name)?);
+    }
+    if parameters.reconnect.is_none()
+        && let Err(unknown) = RoomTemplate::of_token(&claims, config)
+    {
+        return Err(HttpError {
+            status: 400,
+            text: unknown.to_string(),
+        });
     }
     Ok(Connect { claims, parameters })
 }
@@ -318,6 +329,9 @@ fn from_join_request(request: JoinRequest) -> JoinParameters {
         client: request.client_info.unwrap_or_default(),
         single_peer_connection: true,
         auto_subscribe: settings.as_ref().is_none_or(|s| s.auto_subscribe),
+        auto_subscribe_data: settings
+            .as_ref()
+            .is_some_and(|s| s.auto_subscribe_data_track()),
         adaptive_stream: settings.as_ref().is_some_and(|s| s.adaptive_stream),
         room: String::new(),
         metadata: request.metadata,
@@ -365,6 +379,7 @@ fn from_query(query: &Query) -> Result<JoinParameters, HttpError> {
         client,
         single_peer_connection: false,
         auto_subscribe: query.flag("auto_subscribe").unwrap_or(true),
+        auto_subscribe_data: query.flag("auto_subscribe_data_track").unwrap_or(false),
         adaptive_stream: query.flag("adaptive_stream").unwrap_or(false),
         attributes: attributes(query.get("attributes").unwrap_or_default())?,
         reconnect: query.flag("reconnect").unwrap_or(false).then(|| Reconnect {

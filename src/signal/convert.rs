@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_model::id::{Identity, NodeId, RoomSid, TrackSid, UnixMillis, fnv1a};
+use flotilla_model::extension::DataTrack;
+use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomSid, TrackSid, UnixMillis, fnv1a};
 use flotilla_model::participant::{Client, LeaveReason, Participant};
 use flotilla_model::permission::{Permission, SubscriptionPermission};
-use flotilla_model::room::{Room, RoomOptions};
+use flotilla_model::room::{Room, RoomOptions, RoomSummary};
 use flotilla_model::track::{Encryption, Kind, Layer, Quality, Source, Track, TrackCodec};
 use flotilla_model::unit::Size;
 use livekit_protocol as proto;
@@ -20,14 +21,21 @@ pub use track::{codecs, track_info, track_of};
 /// A room as clients and the API see it. Costs a walk over its participants.
 #[must_use]
 pub fn room(room: &Room, enabled_codecs: &[EnabledCodec]) -> proto::Room {
-    let people = room.participants.values().filter(|p| p.takes_place());
-    let publishers = room
-        .participants
-        .values()
-        .filter(|participant| !participant.tracks.is_empty());
+    room_summary(&room.summary(), enabled_codecs)
+}
+
+/// The same from a summary.
+#[must_use]
+pub fn room_summary(summary: &RoomSummary, enabled_codecs: &[EnabledCodec]) -> proto::Room {
+    let named = proto::Room {
+        sid: summary.sid.to_string(),
+        name: summary.name.to_string(),
+        ..proto::Room::default()
+    };
+    let Some(room) = &summary.details else {
+        return named;
+    };
     proto::Room {
-        sid: room.sid.to_string(),
-        name: room.name.to_string(),
         empty_timeout: seconds(room.options.empty_timeout_ms),
         departure_timeout: seconds(room.options.departure_timeout_ms),
         max_participants: room.options.max_participants,
@@ -35,13 +43,13 @@ pub fn room(room: &Room, enabled_codecs: &[EnabledCodec]) -> proto::Room {
         creation_time_ms: room.created_at.0 as i64,
         enabled_codecs: enabled_codecs.iter().map(codec).collect(),
         metadata: room.metadata.clone(),
-        num_participants: people.count() as u32,
-        num_publishers: publishers.count() as u32,
+        num_participants: room.participants,
+        num_publishers: room.publishers,
         version: Some(proto::TimedVersion {
             unix_micro: room.created_at.0.saturating_mul(1000) as i64,
             ticks: room.version.0 as i32,
         }),
-        ..proto::Room::default()
+        ..named
     }
 }
 
@@ -61,6 +69,7 @@ pub fn codec(codec: &EnabledCodec) -> proto::Codec {
 /// A participant as others see it: with the tracks that have been announced.
 #[must_use]
 pub fn participant_info(participant: &Participant) -> proto::ParticipantInfo {
+    let data_tracks = &participant.extension.data_tracks;
     let announced = participant.tracks.values().filter(|track| track.announced);
     proto::ParticipantInfo {
         sid: participant.sid.to_string(),
@@ -73,12 +82,29 @@ pub fn participant_info(participant: &Participant) -> proto::ParticipantInfo {
         name: participant.name.clone(),
         version: participant.version,
         permission: Some(permission_info(&participant.permission)),
-        is_publisher: !participant.tracks.is_empty(),
+        is_publisher: !participant.tracks.is_empty() || !data_tracks.is_empty(),
+        data_tracks: data_tracks
+            .values()
+            .filter_map(|track| data_track_info(track))
+            .collect(),
         kind: participant.kind,
         attributes: participant.attributes.clone().into_iter().collect(),
         kind_details: participant.kind_details.clone(),
         client_protocol: participant.client.client_protocol,
         capabilities: participant.client.capabilities.clone(),
+        ..proto::ParticipantInfo::default()
+    }
+}
+
+pub(crate) fn data_track_info(track: &DataTrack) -> Option<proto::DataTrackInfo> {
+    prost::Message::decode(&*track.info).ok()
+}
+
+/// A participant with nothing but its identity and sid.
+pub(crate) fn named_info(identity: &Identity, sid: &ParticipantSid) -> proto::ParticipantInfo {
+    proto::ParticipantInfo {
+        sid: sid.to_string(),
+        identity: identity.to_string(),
         ..proto::ParticipantInfo::default()
     }
 }
@@ -171,7 +197,7 @@ pub fn subscription_permission(
         let Some(identity) = identity else { continue };
         let tracks = (!entry.all_tracks).then(|| {
             let sids = entry.track_sids.iter().map(|sid| TrackSid(sid.clone()));
-            sids.filter(|sid| room.publishers.contains_key(sid))
+            sids.filter(|sid| room.publishers.contains_key(sid) || sid.0.starts_with("DTR_"))
                 .collect()
         });
         allowed.insert(identity, tracks);
@@ -209,7 +235,7 @@ pub fn server_info(config: &SessionConfig) -> proto::ServerInfo {
         region: config.region.clone(),
         node_id: NodeId::livekit(config.node),
         debug_info: config.debug_info.clone(),
-        agent_protocol: 0,
+        agent_protocol: 1,
     }
 }
 
@@ -258,6 +284,7 @@ pub fn create_room_request(config: Option<&proto::RoomConfiguration>) -> proto::
         max_playout_delay: config.max_playout_delay,
         sync_streams: config.sync_streams,
         tags: config.tags,
+        agents: config.agents,
         ..proto::CreateRoomRequest::default()
     }
 }

@@ -8,7 +8,9 @@ mod cache;
 mod packet;
 
 use bytes::Bytes;
-use flotilla_model::id::{Identity, ParticipantSid};
+use flotilla_model::id::{Identity, ParticipantSid, TrackSid};
+use flotilla_model::participant::Participant;
+use flotilla_model::room::Room;
 
 use crate::media::Channel;
 
@@ -34,7 +36,41 @@ pub struct DataOut {
     pub payload: Bytes,
 }
 
+/// Where a data track's packet has its handle, and the least length of such a packet.
+pub(crate) const TRACK_HANDLE: std::ops::Range<usize> = 2..4;
+const TRACK_HEADER_LEN: usize = 12;
+
 impl DataOut {
+    /// For a packet of a data track: its publisher and track in a room.
+    #[must_use]
+    pub fn data_track<'a>(&self, room: &'a Room) -> Option<(&'a Participant, &'a TrackSid)> {
+        let handle =
+            u16::from_be_bytes(*self.payload.get(..TRACK_HEADER_LEN)?[TRACK_HANDLE].first_chunk()?);
+        let publisher = room
+            .participants
+            .get(&self.from_identity)
+            .filter(|one| one.sid == self.from)?;
+        Some((
+            publisher,
+            &publisher.extension.data_tracks.get(&handle)?.sid,
+        ))
+    }
+
+    /// As [`Self::is_for`], but a data track's packet is only for its subscribers.
+    pub fn audience<'a>(&'a self, room: Option<&'a Room>) -> impl Fn(&Identity) -> bool + 'a {
+        let is_of_track = self.channel == Channel::DataTrack;
+        let source = room
+            .filter(|_| is_of_track)
+            .and_then(|room| self.data_track(room));
+        let handle = move |identity: &Identity| {
+            room?
+                .participants
+                .get(identity)?
+                .data_handle(source?.0, source?.1)
+        };
+        move |identity| self.is_for(identity) && (!is_of_track || handle(identity).is_some())
+    }
+
     /// Whether this participant is to get it.
     #[must_use]
     pub fn is_for(&self, identity: &Identity) -> bool {

@@ -89,7 +89,8 @@ impl IdSource {
         TrackSid(self.sid(&format!("TR_{kind}{source}")))
     }
 
-    fn sid(&mut self, prefix: &str) -> String {
+    /// Any other id, such as `DTR_…`.
+    pub fn sid(&mut self, prefix: &str) -> String {
         let mut sid = String::with_capacity(prefix.len() + SID_LETTERS);
         sid.push_str(prefix);
         let mut bits = self.next_u64();

@@ -10,6 +10,7 @@
 //! `flotilla-node` feeds requests, room events and media events to [`session::Session`] and carries
 //! out what it gets back. Nothing here knows a socket, a task, the clock or ambient randomness.
 
+pub mod agent;
 pub mod allowance;
 pub mod config;
 pub mod connect;
@@ -20,9 +21,11 @@ pub mod id_source;
 mod json;
 pub mod media;
 pub mod quirks;
+pub mod room_config;
 pub mod room_service;
 pub mod session;
 pub mod token;
+pub mod webhook;
 pub mod wire;
 
 pub use livekit_protocol as proto;

@@ -5,7 +5,7 @@
 
 use flotilla_model::media::Quirks;
 use flotilla_model::participant::Client;
-use livekit_protocol::client_info::Sdk;
+use livekit_protocol::client_info::{Capability, Sdk};
 
 /// Phones whose H.264 others cannot decode.
 const NO_H264: [&str; 1] = ["xiaomi 2201117ti"];
@@ -23,6 +23,9 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
         no_h264: is_android && has_weak_h264 || is_firefox && (is_android || os == "linux"),
         // The WebRTC library of that SDK keeps one list of codecs for a whole connection.
         forgets_codecs: client.sdk == Sdk::Go as i32,
+        no_packet_trailer: !client
+            .capabilities
+            .contains(&(Capability::CapPacketTrailer as i32)),
     }
 }
 

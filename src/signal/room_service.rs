@@ -7,6 +7,7 @@
 
 use flotilla_model::State;
 use flotilla_model::command::{Command, CreateRoom, Outcome, ParticipantUpdate, Rejection, Reply};
+use flotilla_model::extension::ExtensionChange;
 use flotilla_model::id::{Identity, ParticipantSid, RequestId, RoomName, TrackSid, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::room::Room;
@@ -19,10 +20,13 @@ use crate::data::{DataOut, content};
 use crate::id_source::IdSource;
 use crate::json::{self, Described};
 use crate::media::Channel;
+use crate::room_config::RoomTemplate;
 use crate::session::CommitError;
 use crate::token::{Claims, VideoGrant};
 
+pub mod dispatch;
 mod error;
+pub mod rpc;
 
 pub use error::{ApiError, Code};
 
@@ -117,6 +121,10 @@ pub enum Call {
     Read(Query),
     /// Send data to participants; [`SendData::message`] and [`SendData::finish`].
     Send(SendData),
+    /// Call a participant's method.
+    Rpc(rpc::Rpc),
+    /// A call of `AgentDispatchService`.
+    Dispatch(dispatch::DispatchCall),
 }
 
 /// Which response a proposal is answered with.
@@ -134,6 +142,8 @@ enum Shape {
     Muted,
     Participant,
     Subscriptions,
+    /// A move or forward of this identity to this room.
+    Arrival(RoomName, Identity),
 }
 
 /// A question to the state.
@@ -162,7 +172,7 @@ pub struct SendData {
     request: proto::SendDataRequest,
 }
 
-/// The service's methods, those that are not implemented included.
+/// The service's methods.
 pub const METHODS: &[&str] = &[
     "CreateRoom",
     "ListRooms",
@@ -197,10 +207,11 @@ pub fn parse(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiEr
         "UpdateSubscriptions" => update_subscriptions(request),
         "SendData" => send_data(request),
         "UpdateRoomMetadata" => update_room_metadata(request),
-        "ForwardParticipant" | "MoveParticipant" | "PerformRpc" => Err(ApiError::new(
-            Code::Unimplemented,
-            format!("{} is not implemented", request.method),
-        )),
+        "MoveParticipant" | "ForwardParticipant" => send_to_room(request, ids),
+        "PerformRpc" => rpc::perform(request, ids),
+        "CreateDispatch" => dispatch::create(request, ids),
+        "DeleteDispatch" => dispatch::delete(request),
+        "ListDispatch" => dispatch::list(request),
         other => Err(ApiError::new(
             Code::BadRoute,
             format!("no handler for method {other:?} of livekit.RoomService"),
@@ -241,6 +252,22 @@ impl ApiRequest<'_> {
         Call::Read(Query { format, what })
     }
 
+    fn room_name(&self, name: String) -> Result<RoomName, ApiError> {
+        if name.is_empty() {
+            return Err(ApiError::new(Code::InvalidArgument, "no room name"));
+        }
+        check(
+            "room name length",
+            name.len(),
+            self.config.limits.room_name_bytes_max,
+        )?;
+        Ok(RoomName(name))
+    }
+
+    fn default_room(&self, name: String, ids: &mut IdSource) -> Result<CreateRoom, ApiError> {
+        Ok(RoomTemplate::default().room(self.room_name(name)?, self.config, ids))
+    }
+
     fn room_shape(&self) -> Shape {
         Shape::Room(self.config.enabled_codecs.clone())
     }
@@ -277,23 +304,50 @@ fn identity(text: &str) -> Result<Identity, ApiError> {
 fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
     let asked: proto::CreateRoomRequest = request.read()?;
-    if asked.name.is_empty() {
-        return Err(ApiError::new(Code::InvalidArgument, "no room name"));
-    }
-    let limit = request.config.limits.room_name_bytes_max;
-    check("room name length", asked.name.len(), limit)?;
+    let (name, preset) = (
+        request.room_name(asked.name.clone())?,
+        asked.room_preset.clone(),
+    );
     request.check_metadata(&asked.metadata)?;
-    let options = convert::room_options(&asked);
+    let template = RoomTemplate::from(asked).over(&preset, request.config);
+    let template =
+        template.map_err(|unknown| ApiError::new(Code::InvalidArgument, unknown.to_string()))?;
     let command = Command::PutRoom {
-        create: CreateRoom {
-            options: options.or(&request.config.room_defaults),
-            name: RoomName(asked.name),
-            sid: ids.room(),
-            metadata: asked.metadata,
-        },
-        options,
+        create: template.room(name, request.config, ids),
+        options: template.options,
     };
-    Ok(request.propose(command, request.room_shape()))
+    Ok(request.propose(command.with_setup(template.setup), request.room_shape()))
+}
+
+/// A move and a forward have the same request, and both have an empty response.
+fn send_to_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+    let asked: proto::MoveParticipantRequest = request.read()?;
+    let (room, identity) = (
+        request.require_admin(&asked.room)?,
+        identity(&asked.identity)?,
+    );
+    request.require(|video| video.destination_room == asked.destination_room)?;
+    let destination = request.default_room(asked.destination_room, ids)?;
+    if destination.name == room {
+        return Err(ApiError::new(
+            Code::InvalidArgument,
+            "the destination is the participant's own room",
+        ));
+    }
+    let shape = Shape::Arrival(destination.name.clone(), identity.clone());
+    let change = Box::new(match request.method {
+        "MoveParticipant" => ExtensionChange::Move(destination),
+        _ => ExtensionChange::Forward(destination, ids.participant()),
+    });
+    Ok(request.propose(
+        Command::Extend {
+            room,
+            identity,
+            sid: None,
+            change,
+        },
+        shape,
+    ))
 }
 
 fn list_rooms(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
@@ -452,6 +506,18 @@ fn send_data(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
 }
 
 impl Answer {
+    /// Whether a state shows the change. A moved participant's client has to join its new room first.
+    #[must_use]
+    pub fn is_shown_by(&self, state: &State) -> bool {
+        let Shape::Arrival(room, identity) = &self.shape else {
+            return true;
+        };
+        state
+            .rooms
+            .get(room)
+            .is_some_and(|room| room.participants.contains_key(identity))
+    }
+
     /// The response to a proposal's outcome.
     ///
     /// # Errors
@@ -469,6 +535,7 @@ impl Answer {
             (Shape::Room(codecs), Outcome::Room(room)) => {
                 format.write(&convert::room(room, codecs))
             }
+            (Shape::Arrival(..), _) => format.write(&proto::MoveParticipantResponse {}),
             (Shape::DeleteRoom, _) => format.write(&proto::DeleteRoomResponse {}),
             (Shape::RemoveParticipant, _) => format.write(&proto::RemoveParticipantResponse {}),
             (Shape::Subscriptions, _) => format.write(&proto::UpdateSubscriptionsResponse {}),

@@ -36,6 +36,7 @@ mod adopt;
 mod blobs;
 mod core;
 mod data;
+mod data_tracks;
 mod early;
 mod join;
 mod leave;
@@ -322,6 +323,10 @@ impl Session {
     /// Takes one input; [`Self::poll`] to the end afterwards.
     pub fn handle(&mut self, now: Instant, input: Input<'_>) {
         self.core.now = now;
+        let is_traffic = matches!(
+            input,
+            Input::Data(_) | Input::Speakers(_) | Input::Media(media::Event::Data { .. })
+        );
         let flow = match input {
             Input::Committed { request, result } => self.handle_committed(now, request, result),
             Input::Timeout => self.handle_timeout(now),
@@ -353,6 +358,14 @@ impl Session {
             },
         };
         self.follow(flow);
+        if let Phase::Live(live) = &mut self.phase
+            && self.core.connected
+            && !is_traffic
+        {
+            live.follow_data_tracks(&mut self.core);
+            let flow = live.follow_move(&mut self.core);
+            self.follow(flow);
+        }
         self.hush();
     }
 
@@ -391,6 +404,7 @@ impl Session {
         let is_checked = matches!(
             command,
             Command::Join(_)
+                | Command::JoinWith(..)
                 | Command::Rejoin(_)
                 | Command::Leave { .. }
                 | Command::Depart { .. }

@@ -191,6 +191,18 @@ pub struct Claims {
 }
 
 impl Claims {
+    /// Claims that say nothing but their times.
+    #[must_use]
+    pub fn valid_for(now: UnixMillis, seconds: u64) -> Self {
+        let now = now.0 / 1000;
+        Self {
+            nbf: Some(now),
+            iat: Some(now),
+            exp: Some(now.saturating_add(seconds)),
+            ..Self::default()
+        }
+    }
+
     /// The identity, from whichever claim holds it.
     #[must_use]
     pub fn identity(&self) -> &str {

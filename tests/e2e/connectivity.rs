@@ -323,6 +323,30 @@ async fn a_client_is_asked_to_resume_when_the_node_of_its_allocation_dies() -> R
     })
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_node_relays_until_its_clients_are_asked_to_resume() -> Result<()> {
+    let site = Site::start(&json!({}))?;
+    let anna = site.join(2, ["room", "anna"], None).await?;
+    let tunnel = site.login(&anna).await?;
+    let (_, voice) = anna.publish("voice", "audio/opus").await?;
+    let home = &site.cluster.nodes[1];
+    let options = Options::new(&home.url, token::join("room", "guest", &json!({})));
+    let mut guest = Client::connect(Options {
+        tunnel: Some(site.tls(NAME)?),
+        stays: true,
+        ..options
+    })
+    .await?;
+    hears(&mut guest, &voice, 1).await?;
+    site.counts(["flotilla_connections{", "http"], |count| count >= 2)?;
+    site.cluster.nodes[0].signal("TERM")?;
+    wait(PATIENCE, "the client is asked", || {
+        Ok(home.log().contains("its TURN allocation is lost"))
+    })?;
+    refused(allocate(&tunnel).await, "TURN error 508")?;
+    hears(&mut guest, &voice, 2).await.map(drop)
+}
+
 /// The frames of which a client has packets, in order of arrival.
 #[derive(Default)]
 struct Frames {

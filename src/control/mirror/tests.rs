@@ -1,5 +1,7 @@
 //! Regions that import each other: single cases, and any commands in any order.
 
+mod services;
+
 use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
 use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
 use flotilla_model::event::{Event, RoomEvent};

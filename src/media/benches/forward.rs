@@ -201,6 +201,7 @@ fn receive_section() -> ReceiveSection {
 
 fn send_section(index: u32) -> SendSection {
     SendSection {
+        strips_trailer: false,
         mid: "1".to_owned(),
         track: "TR_v".into(),
         kind: Kind::Video,

@@ -9,6 +9,7 @@
 use std::time::Instant;
 
 use flotilla_model::id::NodeId;
+use flotilla_model::media::Quirks;
 
 use super::Engine;
 use super::peer::{Peer, Plan};
@@ -22,7 +23,7 @@ impl Engine {
         &mut self,
         now: Instant,
         id: PeerId,
-        kind: (PeerRole, bool),
+        (role, negotiated_channels, quirks): (PeerRole, bool, Quirks),
         lender: Option<NodeId>,
         mut from: Continuation<(Parsed, Parsed)>,
     ) {
@@ -42,7 +43,7 @@ impl Engine {
         let peer = Peer::go_on(
             now,
             &self.config,
-            kind,
+            (role, negotiated_channels),
             parts,
             from.descriptions,
             &mut self.rng,
@@ -54,6 +55,7 @@ impl Engine {
                 return;
             }
         };
+        peer.negotiation.set_quirks(quirks);
         for ufrag in peer.transport.ufrags() {
             self.ufrags.insert(ufrag.to_owned(), id);
         }

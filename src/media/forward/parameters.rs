@@ -123,4 +123,6 @@ pub struct SendSection {
     pub clock_rate: u32,
     /// Its format parameters.
     pub fmtp: String,
+    /// Frame metadata is taken off ([`crate::codec::trailer`]).
+    pub strips_trailer: bool,
 }

@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::codec::trailer::Trailer;
 use crate::codec::{Codec, red};
 use crate::forward::parameters::{ExtensionIds, SendSection};
 use crate::receive::ring::{Ring, Stored};
@@ -16,6 +17,8 @@ use crate::send::segment::Segment;
 
 /// Longest header: fixed part, extension head, all elements with the longest mid.
 const TEMPLATE_LEN: usize = 64;
+/// RFC 7741 §4.2.
+const VP8_DESCRIPTOR_MAX: usize = 6;
 /// Longest value of a one-byte element.
 const ELEMENT_LEN_MAX: usize = 16;
 
@@ -31,6 +34,7 @@ pub struct Template {
     payload_type: u8,
     /// Payload type of the Opus inside, if the subscriber takes RED.
     red: Option<u8>,
+    strips_trailer: bool,
     ssrc: u32,
 }
 
@@ -52,6 +56,7 @@ impl Template {
         Self {
             red: red::block_type(&section.fmtp)
                 .filter(|_| Codec::from_mime(&section.mime) == Codec::Red),
+            strips_trailer: section.strips_trailer,
             ..template
         }
     }
@@ -59,12 +64,15 @@ impl Template {
     /// Prepares the header of a section's retransmissions.
     #[must_use]
     pub fn for_repair(section: &SendSection, payload_type: u8) -> Self {
-        Self::build(
-            &section.extensions,
-            payload_type,
-            section.rtx_ssrc,
-            &section.mid,
-        )
+        Self {
+            strips_trailer: section.strips_trailer,
+            ..Self::build(
+                &section.extensions,
+                payload_type,
+                section.rtx_ssrc,
+                &section.mid,
+            )
+        }
     }
 
     /// A header for nobody, until a section is negotiated.
@@ -83,6 +91,7 @@ impl Template {
             playout_delay_at: 0,
             payload_type,
             red: None,
+            strips_trailer: false,
             ssrc,
         };
         let start = HEADER_LEN + 4;
@@ -144,10 +153,23 @@ impl Template {
     /// Length of a packet's payload; `None` if it cannot be sent as it was the first time.
     fn payload_len(&self, packet: &Shared<'_>) -> Option<usize> {
         if self.red.is_none() {
-            return Some(packet.payload.len());
+            return Some(
+                packet.payload.len() - self.trailer(packet).map_or(0, |trailer| trailer.len),
+            );
         }
         let is_whole = packet.earlier.is_some() || !packet.stored.carries_earlier;
         is_whole.then(|| red::len(packet.earlier, packet.payload))
+    }
+
+    /// The frame metadata to take off a packet. The VP8 descriptor always stays.
+    fn trailer(&self, packet: &Shared<'_>) -> Option<Trailer> {
+        let Shared {
+            stored, payload, ..
+        } = packet;
+        let trailer = (self.strips_trailer && stored.marker)
+            .then(|| Trailer::find(stored.codec, payload))??;
+        (stored.codec != Codec::Vp8 || payload.len() - trailer.len > VP8_DESCRIPTOR_MAX)
+            .then_some(trailer)
     }
 
     fn write_payload(&self, buffer: &mut [u8], segment: &Segment, packet: &Shared<'_>) {
@@ -155,7 +177,10 @@ impl Template {
             red::write(buffer, pt, packet.earlier, packet.payload);
             return;
         }
-        buffer.copy_from_slice(packet.payload);
+        buffer.copy_from_slice(&packet.payload[..buffer.len()]);
+        if let Some(trailer) = self.trailer(packet) {
+            trailer.mend(buffer);
+        }
         let vp8 = &packet.stored.vp8;
         if vp8.picture_id_at != 0 || vp8.tl0_at != 0 {
             vp8.rewrite(
@@ -325,6 +350,7 @@ mod tests {
 
     fn section() -> SendSection {
         SendSection {
+            strips_trailer: false,
             mid: "12".to_owned(),
             track: "TR_a".into(),
             kind: Kind::Video,

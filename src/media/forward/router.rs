@@ -436,7 +436,7 @@ impl Router {
             shard: self.config.shard,
             secret: &self.config.relay_secret,
         };
-        let link = Link::new(now, local, node, boot, address, counter);
+        let link = Link::new(now, local.towards(node), node, boot, address, counter);
         let tag = link.tag();
         if let Some(before) = self.links.insert(node, link) {
             self.tags.remove(&before.tag());

@@ -504,6 +504,7 @@ impl Negotiation {
             kind: wanted.kind,
             pt: codec.pt,
             rtx_pt: codec.rtx_pt,
+            strips_trailer: self.quirks.no_packet_trailer && wanted.kind == Kind::Video,
             ssrc: assignment.ssrc,
             rtx_ssrc: assignment.rtx_ssrc,
             extensions: ExtensionIds {

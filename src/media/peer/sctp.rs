@@ -169,7 +169,9 @@ const PENDING_MAX: usize = 3;
 const IN_LIBRARY_LOSSY: usize = 64 * 1024;
 /// Time between two looks at a client whose senders wait, in case nothing arrives from it.
 const LOOK: Duration = Duration::from_millis(100);
-/// All channels, in the order of their numbers.
+/// Channels with labels of the application's own that one client may open.
+const CUSTOM_MAX: usize = 8;
+/// The channels that a node sends on, in the order of their numbers.
 const CHANNELS: [Channel; 3] = [Channel::Reliable, Channel::Lossy, Channel::DataTrack];
 
 /// One association under way.
@@ -207,6 +209,8 @@ pub(super) struct Sctp {
     events: VecDeque<SctpEvent>,
     /// Messages that came on streams without a channel of ours, or were too long.
     dropped_in: u64,
+    /// Streams of channels with labels of the application's own.
+    custom: Vec<u16>,
     /// Messages of which the former node had the beginning.
     torn: u64,
 }
@@ -241,6 +245,7 @@ impl Sctp {
             collected: Vec::new(),
             events: VecDeque::new(),
             dropped_in: 0,
+            custom: Vec::new(),
             torn: 0,
         }
     }
@@ -273,7 +278,10 @@ impl Sctp {
         if message.len() > self.limits.message_bytes_max {
             return Err(SendError::TooLong);
         }
-        self.outgoing[channel as usize].push(message, share)?;
+        self.outgoing
+            .get_mut(channel as usize)
+            .ok_or(SendError::NotOpen)?
+            .push(message, share)?;
         self.drive(now).map_err(|_| SendError::NotOpen)
     }
 
@@ -588,10 +596,10 @@ impl Sctp {
             ChannelPlan::Server => {
                 // RFC 8832 §6.
                 let first = u16::from(!self.is_dtls_client);
-                for (channel, id) in [(Channel::Reliable, first), (Channel::Lossy, first + 2)] {
+                for (channel, id) in CHANNELS.into_iter().zip([first, first + 2, first + 4]) {
                     self.open_stream(channel, id);
                     let (channel_type, reliability_parameter) = match channel {
-                        Channel::Reliable => (ChannelType::Reliable, 0),
+                        Channel::Reliable | Channel::Custom => (ChannelType::Reliable, 0),
                         Channel::Lossy | Channel::DataTrack => {
                             (ChannelType::PartialReliableRexmitUnordered, 0)
                         }
@@ -665,7 +673,8 @@ impl Sctp {
             }
             let channel = CHANNELS
                 .into_iter()
-                .find(|c| self.outgoing[*c as usize].is_bound_to(id));
+                .find(|c| self.outgoing[*c as usize].is_bound_to(id))
+                .or(self.custom.contains(&id).then_some(Channel::Custom));
             let payload = match message.ppi {
                 Ppi::StringEmpty | Ppi::BinaryEmpty => Ok(Bytes::new()),
                 _ => message
@@ -679,7 +688,7 @@ impl Sctp {
                     let token = Token {
                         number: match channel {
                             Channel::Reliable => self.hold.give(),
-                            Channel::Lossy | Channel::DataTrack => 0,
+                            Channel::Lossy | Channel::DataTrack | Channel::Custom => 0,
                         },
                         share: self.brake.add(now, payload.len()),
                     };
@@ -700,10 +709,14 @@ impl Sctp {
     ) {
         match Message::unmarshal(&mut bytes) {
             Ok(Message::DataChannelOpen(open)) => {
-                let Some(channel) = labelled(&open.label) else {
-                    self.dropped_in += 1;
-                    return;
-                };
+                let channel = labelled(&open.label);
+                if channel.is_none() && !self.custom.contains(&id) {
+                    if self.custom.len() == CUSTOM_MAX {
+                        self.dropped_in += 1;
+                        return;
+                    }
+                    self.custom.push(id);
+                }
                 let (unordered, reliability) = match open.channel_type {
                     ChannelType::Reliable => (false, ReliabilityType::Reliable),
                     ChannelType::ReliableUnordered => (true, ReliabilityType::Reliable),
@@ -722,8 +735,10 @@ impl Sctp {
                     id,
                     &Message::DataChannelAck(DataChannelAck),
                 );
-                self.outgoing[channel as usize].bind(id);
-                self.confirm(channel);
+                if let Some(channel) = channel {
+                    self.outgoing[channel as usize].bind(id);
+                    self.confirm(channel);
+                }
             }
             Ok(Message::DataChannelAck(_)) => {
                 let channel = CHANNELS
@@ -738,7 +753,11 @@ impl Sctp {
     }
 
     fn confirm(&mut self, channel: Channel) {
-        if self.outgoing[channel as usize].confirm() {
+        if self
+            .outgoing
+            .get_mut(channel as usize)
+            .is_some_and(Outgoing::confirm)
+        {
             self.events.push_back(SctpEvent::Open(channel));
         }
     }

@@ -32,6 +32,26 @@ pub struct Local<'a> {
     pub secret: &'a [u8; 32],
 }
 
+/// The highest id of a real node.
+pub const NODE_ID_MAX: u64 = u64::MAX - (1 << 16);
+
+/// The id under which a shard is a node to the other shards of its own node. Forwarded tracks take such links.
+#[must_use]
+pub const fn sibling(shard: u16) -> NodeId {
+    NodeId(u64::MAX - shard as u64)
+}
+
+impl Local<'_> {
+    /// This end of a link to a node or a [`sibling`].
+    #[must_use]
+    pub const fn towards(mut self, node: NodeId) -> Self {
+        if node.0 > NODE_ID_MAX {
+            (self.end.node, self.shard) = (sibling(self.shard), 0);
+        }
+        self
+    }
+}
+
 /// A link to another node.
 pub struct Link {
     /// The other end.

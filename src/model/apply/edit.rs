@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{Context, State};
 use crate::deadline::{Deadlines, Due};
 use crate::event::{Event, RoomEvent};
-use crate::id::{Epoch, Identity, RoomName, TrackSid, UnixMillis, Version};
+use crate::id::{Epoch, Identity, ParticipantSid, RoomName, TrackSid, UnixMillis, Version};
 use crate::participant::{LeaveReason, Participant, ParticipantState};
 use crate::room::{Room, RoomOptions};
 use crate::track::Track;
@@ -21,6 +21,8 @@ pub(super) struct Edit<'a> {
     at: UnixMillis,
     epoch: Option<Epoch>,
     changes: Vec<RoomEvent>,
+    forwarded: Vec<(RoomName, Arc<Participant>)>,
+    aborted: Vec<ParticipantSid>,
 }
 
 impl State {
@@ -36,6 +38,8 @@ impl State {
             at,
             epoch: None,
             changes: Vec::new(),
+            forwarded: Vec::new(),
+            aborted: Vec::new(),
         }
     }
 }
@@ -53,6 +57,8 @@ impl Edit<'_> {
             change,
         });
         context.events.extend(events);
+        context.forwarded.extend(self.forwarded);
+        context.aborted.extend(self.aborted);
         version
     }
 
@@ -97,7 +103,16 @@ impl Edit<'_> {
         let due = Due::Participant(self.room.name.clone(), identity.clone());
         self.deadlines
             .change(due, deadline, participant.activate_by);
-        Arc::clone(present)
+        let changed = Arc::clone(present);
+        self.note_forwards(&changed);
+        changed
+    }
+
+    pub(super) fn note_forwards(&mut self, participant: &Arc<Participant>) {
+        if participant.is_forwarded() || !participant.extension.forwards.is_empty() {
+            self.forwarded
+                .push((self.room.name.clone(), Arc::clone(participant)));
+        }
     }
 
     /// Lets a participant in.
@@ -105,7 +120,10 @@ impl Edit<'_> {
         let participant = Arc::new(participant);
         let due = Due::Participant(self.room.name.clone(), participant.identity.clone());
         self.deadlines.change(due, None, participant.activate_by);
-        self.set_close_at(None);
+        if participant.extension.job.is_none() {
+            self.set_close_at(None);
+        }
+        self.note_forwards(&participant);
         *self.room.homes.entry(participant.home).or_default() += 1;
         let before = self
             .room
@@ -148,7 +166,12 @@ impl Edit<'_> {
             self.room.publishers.remove(track);
             self.unroute(track);
         }
-        if self.room.participants.is_empty() {
+        self.note_forwards(&participant);
+        if participant.state != ParticipantState::Active {
+            self.aborted.push(participant.sid.clone());
+        }
+        let is_agent = |one: &Arc<Participant>| one.extension.job.is_some();
+        if !is_agent(&participant) && self.room.participants.values().all(is_agent) {
             self.close_after_departure();
         }
         let record = Arc::make_mut(&mut participant);

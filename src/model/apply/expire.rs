@@ -27,10 +27,13 @@ impl State {
                     self.close_room(context, &room, LeaveReason::RoomClosed);
                     rooms += 1;
                 }
+                Due::Dispatch(room, _) => _ = context.to_schedule.insert(room),
                 Due::Tombstone(subject) => self.end_tombstone(&subject),
                 Due::Revocation(room, identity) => self.end_revocation(&room, &identity),
             }
         }
+        // A room with nothing but agents may have closed.
+        late.retain(|room, _| self.rooms.contains_key(room));
         for (room, identities) in late {
             let mut edit = self.edit(&room, context.at);
             edit.remove_all(&identities, LeaveReason::JoinFailure);

@@ -13,6 +13,7 @@ use crate::cluster::Node;
 use crate::command::Rejection;
 use crate::event::{Event, RoomEvent};
 use crate::export::{Key, Record, RoomHeader};
+use crate::extension::Extension;
 use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant, Presence};
@@ -71,10 +72,8 @@ impl State {
         key: &Key,
         record: Option<&Record>,
     ) -> bool {
-        let mut context = Context {
-            at,
-            events: &mut Vec::new(),
-        };
+        let mut events = Vec::new();
+        let mut context = Context::new(at, &mut events);
         match record {
             Some(record) => self.import_record(&mut context, region, record),
             None => self.withdraw(&mut context, region, key),
@@ -103,8 +102,27 @@ impl State {
                 self.import_revocation(context, (room, identity), *revocation)
             }
             Record::Room(header) => self.import_room(context, header),
-            Record::Participant(room, participant, presence, data_blobs) => {
+            Record::Worker(id, worker) => {
+                let is_theirs = self
+                    .regions
+                    .nodes
+                    .get(&worker.node)
+                    .is_some_and(|node| node.region == *from);
+                is_theirs
+                    && self.is_connected(worker)
+                    && self.put_worker(context, id, Some(Arc::clone(worker)))
+            }
+            Record::Dispatch(room, id, dispatch) => {
+                self.import_dispatch(context, from, (room, id), Some(dispatch))
+            }
+            Record::Webhooks(room, webhooks) => self.add_room_webhooks(room, webhooks),
+            Record::Participant(room, participant, presence, data_blobs)
+            | Record::ExtendedParticipant(room, participant, presence, data_blobs, _) => {
                 let participant = Participant {
+                    extension: match record {
+                        Record::ExtendedParticipant(.., extension) => Extension::clone(extension),
+                        _ => Extension::default(),
+                    },
                     presence: Presence {
                         imported_from: Some(from.clone()),
                         ..*presence
@@ -122,10 +140,14 @@ impl State {
     fn withdraw(&mut self, context: &mut Context<'_>, from: &Region, key: &Key) -> bool {
         match key {
             Key::Node(node) => self.withdraw_node(context, from, *node),
+            Key::Worker(id) => self.put_worker(context, id, None),
+            Key::Dispatch(room, id) => self.import_dispatch(context, from, (room, id), None),
             // Without a tombstone it has moved to a third region, whose export is still on its way.
             Key::Participant(room, identity) => {
                 let is_news = self.present(room, identity).is_ok_and(|(_, present)| {
-                    present.presence.is_from(from) && present.activate_by.is_none()
+                    present.presence.is_from(from)
+                        && present.activate_by.is_none()
+                        && !present.is_forwarded()
                 });
                 if is_news {
                     let by = context.at.after(limit::WITHDRAWN_MS);
@@ -140,6 +162,7 @@ impl State {
             | Key::Report
             | Key::Tombstone(_)
             | Key::Revocation(..)
+            | Key::Webhooks(_)
             | Key::Room(_) => false,
         }
     }
@@ -255,7 +278,7 @@ impl State {
         true
     }
 
-    fn remove_participant(
+    pub(super) fn remove_participant(
         &mut self,
         context: &mut Context<'_>,
         room: &RoomName,
@@ -375,6 +398,7 @@ impl State {
         };
         let present = room.participants.get(&new.identity).cloned();
         let is_winner = match &present {
+            Some(present) if present.is_forwarded() => true,
             Some(present) if present.presence.is_from(from) => **present != new,
             // A region that starts again must not bring back participants whose clients are gone.
             _ if new.presence.awaits_client => false,
@@ -431,6 +455,7 @@ impl Edit<'_> {
     /// Replaces a session's record, with the events that the single changes would have caused.
     pub(super) fn replace(&mut self, before: &Arc<Participant>, new: Participant) {
         self.leave_home(before);
+        self.note_forwards(before);
         *self.room.homes.entry(new.home).or_default() += 1;
         let after = self.participant_unseen(&before.identity, |present| *present = new);
         if (before.home, before.epoch) != (after.home, after.epoch) {
@@ -460,7 +485,11 @@ impl Edit<'_> {
         }
     }
 
-    fn replace_tracks(&mut self, before: Option<&Participant>, after: &Arc<Participant>) {
+    pub(super) fn replace_tracks(
+        &mut self,
+        before: Option<&Participant>,
+        after: &Arc<Participant>,
+    ) {
         let known = before.into_iter().flat_map(|before| before.tracks.keys());
         for sid in known.chain(after.tracks.keys()).collect::<BTreeSet<_>>() {
             let old = before.and_then(|before| before.tracks.get(sid));
@@ -501,5 +530,12 @@ fn shown(participant: &Participant) -> impl PartialEq + '_ {
         permission,
         ..
     } = participant;
-    (state, name, metadata, attributes, permission)
+    (
+        state,
+        name,
+        metadata,
+        attributes,
+        permission,
+        &participant.extension.data_tracks,
+    )
 }

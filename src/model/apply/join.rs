@@ -4,8 +4,11 @@ use std::sync::Arc;
 
 use super::participant::may_publish;
 use super::{Context, State};
+use crate::agent::JOB_ATTRIBUTE;
 use crate::command::{Join, Outcome, Rejection, Reply};
-use crate::id::{Epoch, RoomName, UnixMillis};
+use crate::encoding::SERVICES_SINCE;
+use crate::extension::Extension;
+use crate::id::{Epoch, JobId, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{
     DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions, takes_place,
@@ -49,6 +52,9 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.check_join(join)?;
         let (room, before) = self.session(&join.room, &join.identity, &join.sid)?;
+        if before.is_forwarded() || before.extension.job != self.job_of(join) {
+            return Err(Rejection::StaleSession);
+        }
         if !before.takes_place() {
             check_place(room, join)?;
         }
@@ -71,6 +77,15 @@ impl State {
             .tracks
             .retain(|_, track| may_publish(&join.permission, track.source));
         after.presence.rejoins = rejoins;
+        after.extension.job.clone_from(&before.extension.job);
+        after
+            .extension
+            .moves_to
+            .clone_from(&before.extension.moves_to);
+        after
+            .extension
+            .forwards
+            .clone_from(&before.extension.forwards);
         self.begin_term(context.at, &join.room, &mut after);
         after.activate_by = Some(context.at.after(limit::ACTIVATION_MS));
         let mut edit = self.edit(&join.room, context.at);
@@ -106,7 +121,19 @@ impl State {
         if self.is_revoked(&join.room, &join.identity, join.token_issued_at) {
             return Err(Rejection::TokenRevoked);
         }
+        // The agent of an attempt that is over must not come back beside the next one.
+        if self
+            .job_of(join)
+            .is_some_and(|id| self.job(&id).is_none_or(|job| job.room.name != join.room))
+        {
+            return Err(Rejection::TokenRevoked);
+        }
         self.check_home(join.home)
+    }
+
+    fn job_of(&self, join: &Join) -> Option<JobId> {
+        let (id, _attempt) = join.attributes.get(JOB_ATTRIBUTE)?.split_once(':')?;
+        (join.permission.agent && self.all_read(SERVICES_SINCE)).then(|| id.into())
     }
 
     fn admit(&mut self, context: &mut Context<'_>, join: &Join) -> Reply {
@@ -119,12 +146,15 @@ impl State {
         let at = context
             .at
             .above(replaced.map(|(_, replaced)| replaced.joined_at));
+        let job = self.job_of(join);
         let mut edit = self.edit(&join.room, context.at);
         if edit.room.participants.contains_key(&join.identity) {
             edit.remove(&join.identity, LeaveReason::DuplicateIdentity);
         }
         let epoch = edit.new_epoch();
-        let participant = edit.add(participant(join, at, epoch));
+        let mut participant = participant(join, at, epoch);
+        participant.extension.job = job;
+        let participant = edit.add(participant);
         edit.finish(context);
         let room = self.rooms.get(&join.room).expect("it was just changed");
         joined(room, &participant)
@@ -182,6 +212,7 @@ fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Participant {
         epoch,
         data_blobs: DataBlobs::new(),
         presence: Presence::default(),
+        extension: Extension::default(),
     }
 }
 

@@ -16,10 +16,7 @@ impl State {
             return None;
         }
         let (mut copy, mut events) = (self.clone(), Vec::new());
-        let mut context = Context {
-            at: UnixMillis(0),
-            events: &mut events,
-        };
+        let mut context = Context::new(UnixMillis(0), &mut events);
         let reply = copy.run(&mut context, command).ok()?;
         events.is_empty().then_some(reply)
     }

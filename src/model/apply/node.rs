@@ -328,7 +328,7 @@ impl State {
 
     fn check_move(&self, rehome: &Rehome) -> Result<(), Rejection> {
         let (_, participant) = self.session(&rehome.room, &rehome.identity, &rehome.sid)?;
-        if participant.epoch != rehome.epoch {
+        if participant.epoch != rehome.epoch || participant.is_forwarded() {
             return Err(Rejection::StaleEpoch);
         }
         self.check_home(rehome.home)

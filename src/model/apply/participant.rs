@@ -115,7 +115,11 @@ impl State {
         update: &ParticipantUpdate,
     ) -> Result<Reply, Rejection> {
         let (present, before) = self.present(room, identity)?;
-        let after = updated(before, update)?;
+        let mut after = updated(before, update)?;
+        // As with LiveKit, only a token grants `agent`.
+        if update.permission.is_some() && self.all_read(crate::encoding::SERVICES_SINCE) {
+            after.permission.agent = before.permission.agent;
+        }
         if after == **before {
             return Ok(participant_reply(present.version, before));
         }
@@ -130,6 +134,9 @@ impl State {
             participant.metadata = after.metadata;
             participant.attributes = after.attributes;
             participant.permission = after.permission;
+            if !participant.permission.can_publish_data {
+                participant.extension.data_tracks.clear();
+            }
         });
         edit.push(RoomEvent::ParticipantUpdated {
             participant: Arc::clone(&participant),

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Context, State, done, participant_of};
+use crate::agent::AgentCommand;
 use crate::cluster::Node;
-use crate::command::{Command, Rejection, Reply};
+use crate::command::{Command, CreateRoom, Rejection, Reply};
 use crate::deadline::Due;
 use crate::event::{Event, RoomEvent};
 use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis, Version};
@@ -17,17 +18,30 @@ use crate::region::{
 use crate::room::{Room, RoomOptions};
 
 impl State {
-    /// The other region that serves the participant which a command changes. Only that region accepts
+    /// The other region that serves the participant or dispatch which a command changes. Only that region accepts
     /// the command. `None` for commands that this region decides.
     #[must_use]
     pub fn serving_region(&self, command: &Command) -> Option<&Region> {
-        self.changed_by(command)?.presence.imported_from.as_ref()
+        self.regions.own.as_ref()?;
+        let Command::Agent(command) = command else {
+            return self.target_of(command)?.presence.imported_from.as_ref();
+        };
+        let dispatch = match &**command {
+            AgentCommand::UpdateJob(_, job, _) => self.job(job)?.dispatch,
+            AgentCommand::DeleteDispatch(room, id) => self.dispatch(room, id)?,
+            _ => return None,
+        };
+        dispatch.imported_from.as_ref()
     }
 
     /// The participant whose record a command changes. `None` while this is the only region.
     #[must_use]
     pub fn changed_by(&self, command: &Command) -> Option<&Participant> {
         self.regions.own.as_ref()?;
+        self.target_of(command)
+    }
+
+    pub(super) fn target_of(&self, command: &Command) -> Option<&Participant> {
         let (room, identity) = match command {
             Command::Join(_) => return None,
             Command::UnpublishTrack { room, identity, .. } => (room, identity),
@@ -223,6 +237,7 @@ impl State {
             self.regions.cursors.remove(region);
         }
         self.regions.records.insert(region.clone(), record.clone());
+        context.schedules_all = true;
         true
     }
 
@@ -233,8 +248,10 @@ impl State {
     ) -> impl Iterator<Item = (&'a RoomName, &'a Arc<Participant>)> {
         self.rooms.values().flat_map(move |room| {
             let all = room.participants.values();
-            all.filter(move |participant| participant.presence.is_from(region))
-                .map(|participant| (&room.name, participant))
+            all.filter(move |participant| {
+                participant.presence.is_from(region) && !participant.is_forwarded()
+            })
+            .map(|participant| (&room.name, participant))
         })
     }
 
@@ -292,7 +309,7 @@ impl State {
                 **command,
                 RegionCommand::Add { .. } | RegionCommand::SetStatus { .. }
             ),
-            Command::Expire | Command::Noop => !events.is_empty(),
+            Command::Expire | Command::Noop | Command::Webhook(_) => !events.is_empty(),
             _ => true,
         };
         if began_here {
@@ -320,20 +337,30 @@ impl State {
             Command::SetRoomMetadata { room, .. } => {
                 self.stamp(room, (&own, at), |all| &mut all.metadata)
             }
-            Command::PutRoom { create, options } => {
-                if !create.metadata.is_empty() {
-                    self.stamp(&create.name, (&own, at), |all| &mut all.metadata);
-                }
-                let unset = RoomOptions {
-                    empty_timeout_ms: 0,
-                    departure_timeout_ms: 0,
-                    ..RoomOptions::default()
-                };
-                if *options != unset {
-                    self.stamp(&create.name, (&own, at), |all| &mut all.options);
-                }
-            }
+            Command::PutRoom { create, options } => self.stamp_request(create, options, (&own, at)),
+            Command::PutRoomWith {
+                create, options, ..
+            } => self.stamp_request(create, options, (&own, at)),
             _ => {}
+        }
+    }
+
+    fn stamp_request(
+        &mut self,
+        create: &CreateRoom,
+        options: &RoomOptions,
+        writer: (&Region, UnixMillis),
+    ) {
+        if !create.metadata.is_empty() {
+            self.stamp(&create.name, writer, |all| &mut all.metadata);
+        }
+        let unset = RoomOptions {
+            empty_timeout_ms: 0,
+            departure_timeout_ms: 0,
+            ..RoomOptions::default()
+        };
+        if *options != unset {
+            self.stamp(&create.name, writer, |all| &mut all.options);
         }
     }
 

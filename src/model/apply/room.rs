@@ -144,6 +144,7 @@ impl State {
         edit.routes_changed = false;
         let version = edit.finish(context);
         if let Some(room) = self.rooms.remove(name) {
+            self.end_dispatches(context, &room);
             context.events.push(Event::Room {
                 room: name.clone(),
                 version,

@@ -139,7 +139,13 @@ pub(super) fn permission_changes(
                 });
             }
         }
-        if changes.len() > known {
+        let mut data_tracks = after.extension.data_tracks.values();
+        if changes.len() > known
+            || data_tracks.any(|track| {
+                subscriber.data_handle(before, &track.sid)
+                    != subscriber.data_handle(after, &track.sid)
+            })
+        {
             changes.push(RoomEvent::SubscriptionsChanged {
                 identity: subscriber.identity.clone(),
             });

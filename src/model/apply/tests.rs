@@ -4,6 +4,7 @@ mod formats;
 mod nodes;
 mod property;
 mod routes;
+mod services;
 mod tracks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use crate::command::{
     Command, CreateRoom, Entry, Outcome, ParticipantUpdate, Rehome, Rejection, Reply,
 };
 use crate::event::{Event, RoomEvent};
+use crate::fixture::services::activate;
 use crate::fixture::{self, create, join, join_of, leave, permission};
 use crate::id::{
     BootId, Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName, TrackSid, UnixMillis,
@@ -104,14 +106,6 @@ pub(crate) fn track(sid: &str, source: Source, announced: bool) -> Track {
 
 pub(crate) fn publish(room: &str, identity: &str, sid: &str, source: Source) -> Command {
     fixture::publish(room, identity, track(sid, source, true))
-}
-
-fn activate(room: &str, identity: &str) -> Command {
-    Command::Activate {
-        room: room.into(),
-        identity: identity.into(),
-        sid: format!("PA_{identity}").into(),
-    }
 }
 
 fn permit(room: &str, identity: &str, permission: Permission) -> Command {

@@ -292,6 +292,57 @@ fn commands_v7() -> Vec<Command> {
     commands
 }
 
+fn commands_v8() -> Vec<Command> {
+    use crate::agent::{AgentCommand, JobUpdate, Load};
+    use crate::extension::{DataTrack, ExtensionChange};
+    use crate::fixture::{self, services::*};
+    use crate::webhook::WebhookCommand;
+
+    let data = DataTrack {
+        sid: "DTR_a".into(),
+        name: "pose".to_owned(),
+        info: vec![8, 1],
+    };
+    let load = Load {
+        percent: 30,
+        jobs: 1,
+        is_full: false,
+    };
+    vec![
+        configure(node(1, 12).id, &["all"]),
+        add_worker("w", &node(1, 12)),
+        AgentCommand::SetLoad("w".into(), load).into(),
+        fixture::join("hall", "f", 1).with_setup(setup()),
+        activate("hall", "f"),
+        fixture::publish("hall", "f", fixture::track("TR_f")),
+        Command::PutRoom {
+            create: fixture::create("porch"),
+            options: Default::default(),
+        }
+        .with_setup(setup()),
+        dispatch("porch"),
+        AgentCommand::DeleteDispatch("porch".into(), "AD_porch".into()).into(),
+        AgentCommand::UpdateJob(
+            "w".into(),
+            "AJ_none".into(),
+            JobUpdate::Failed("why".to_owned()),
+        )
+        .into(),
+        AgentCommand::RemoveWorker("none".into()).into(),
+        extend("hall", "f", ExtensionChange::PublishData(1, Arc::new(data))),
+        extend("hall", "f", ExtensionChange::UnpublishData(2)),
+        extend(
+            "hall",
+            "a",
+            ExtensionChange::SubscribeData([("DTR_a".into(), ("f".into(), true))].into()),
+        ),
+        extend("hall", "a", ExtensionChange::WantAllData),
+        extend("hall", "a", ExtensionChange::Move(fixture::create("porch"))),
+        forward("hall", "f", "porch"),
+        Command::Webhook(WebhookCommand::Confirm(webhook("all").receiver, vec![1])),
+    ]
+}
+
 /// Entries that a version could write.
 fn entries_of(version: u8) -> Vec<Entry> {
     let later = [
@@ -301,6 +352,7 @@ fn entries_of(version: u8) -> Vec<Entry> {
         commands_v5,
         commands_v6,
         commands_v7,
+        commands_v8,
     ];
     let mut commands = commands_v1();
     commands.extend([Command::Expire, Command::Noop]);
@@ -448,15 +500,25 @@ fn reads_fixtures_of_version_6() {
 
 /// Version 7 has regions behind the data blobs, and the feed between regions.
 #[test]
-fn reads_fixtures_of_version_7() {
-    let state = state();
-    let stored = fixture("entries-v7.bin", || join_entries(&entries()));
-    assert_eq!(split_entries(&stored), entries());
-    let snapshot = fixture("snapshot-v7.bin", || encode_snapshot(&state));
-    assert_eq!(snapshot[0], 7);
+fn reads_fixtures_since_version_7() {
+    (7..=VERSION).for_each(read_fixtures_with_regions);
+    assert_eq!(VERSION, 8, "a new version needs commands of its own");
+}
+
+fn read_fixtures_with_regions(version: u8) {
+    let entries = entries_of(version);
+    let state = state_after(&entries);
+    let stored = fixture(&format!("entries-v{version}.bin"), || {
+        join_entries(&entries)
+    });
+    assert_eq!(split_entries(&stored), entries);
+    let snapshot = fixture(&format!("snapshot-v{version}.bin"), || {
+        encode_snapshot(&state)
+    });
+    assert_eq!(snapshot[0], version);
     assert_eq!(decode_snapshot(&snapshot).as_ref(), Ok(&state));
     let export = state.export_since(&State::default()).expect("has regions");
-    let batch = fixture("batch-v7.bin", || encode_batch(&export));
+    let batch = fixture(&format!("batch-v{version}.bin"), || encode_batch(&export));
     assert_eq!(
         decode_batch(&batch)
             .map(|batch| encode_batch(&batch))
@@ -464,8 +526,7 @@ fn reads_fixtures_of_version_7() {
         Ok(&batch)
     );
     // The layout must not change under a version's name.
-    assert_eq!(VERSION, 7, "a new version needs fixtures of its own");
-    assert_eq!(join_entries(&entries()), stored);
+    assert_eq!(join_entries(&entries), stored);
     assert_eq!(encode_snapshot(&state), snapshot);
     assert_eq!(encode_batch(&export), batch);
 }
@@ -486,7 +547,7 @@ fn refuses_what_is_not_an_encoding() {
     let mut newer = snapshot.clone();
     newer[0] = VERSION + 1;
     let error = decode_snapshot(&newer).expect_err("is not known");
-    let text = "encoding version 8 is not known, this program reads up to 7";
+    let text = "encoding version 9 is not known, this program reads up to 8";
     assert_eq!(error.to_string(), text);
     for length in 1..snapshot.len() {
         let error = decode_snapshot(&snapshot[..length]).expect_err("is cut off");

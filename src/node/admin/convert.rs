@@ -348,6 +348,7 @@ fn leave_reason(reason: LeaveReason) -> proto::LeaveReason {
         LeaveReason::RoomClosed => proto::LeaveReason::RoomClosed,
         LeaveReason::ConnectionTimeout => proto::LeaveReason::ConnectionTimeout,
         LeaveReason::MediaFailure => proto::LeaveReason::MediaFailure,
+        LeaveReason::Migration => proto::LeaveReason::Migration,
     }
 }
 

@@ -19,6 +19,7 @@ pub(super) fn of_proposal(error: &ProposeError) -> Status {
 fn of_rejection(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::RoomNotFound
+        | Rejection::DispatchNotFound
         | Rejection::ParticipantNotFound
         | Rejection::TrackNotFound
         | Rejection::RegionNotFound(_)
@@ -26,7 +27,7 @@ fn of_rejection(rejection: &Rejection) -> Code {
         Rejection::StaleSession | Rejection::StaleEpoch | Rejection::RegionRefused(_) => {
             Code::FailedPrecondition
         }
-        Rejection::TrackExists => Code::AlreadyExists,
+        Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
         Rejection::RoomFull | Rejection::LimitExceeded(_) => Code::ResourceExhausted,
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::PermissionDenied,
     }

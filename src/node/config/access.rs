@@ -27,6 +27,8 @@ const CLOSING: &[&str] = &[
     "key_file",
     "prometheus.username",
     "prometheus.password",
+    "tls.cert_file",
+    "tls.key_file",
     "cluster.secret",
     "cluster.secret_file",
     "cluster.tls.cert_file",

@@ -118,6 +118,13 @@ fn files(
     )
 }
 
+/// `::` takes a port on every other address too.
+pub(super) fn collapse_wildcard(addresses: &mut Vec<IpAddr>) {
+    if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
+        *addresses = vec![Ipv6Addr::UNSPECIFIED.into()];
+    }
+}
+
 fn seconds_or(given: u32, default: u32) -> Duration {
     Duration::from_secs(if given == 0 { default } else { given }.into())
 }
@@ -135,7 +142,10 @@ fn url(scheme: &str, host: &str, port: u16, transport: &str) -> String {
 
 impl Connectivity {
     pub(super) fn new(file: ConnectivityFile) -> Result<Self, ConfigError> {
-        let ConnectivityFile { rtc, tls, turn, .. } = file;
+        let ConnectivityFile {
+            rtc, tls, mut turn, ..
+        } = file;
+        collapse_wildcard(&mut turn.bind_addresses);
         let mut certificates = Vec::from_iter(files("tls", tls.cert_file, tls.key_file)?);
         let tls_port = tls
             .port

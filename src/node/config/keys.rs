@@ -2,10 +2,14 @@
 //! keys, the environment variables and `docs/config.md` come from.
 //!
 //! LiveKit's names come first wherever the meaning is equal. A key of LiveKit's that this server
-//! does not act on yet stands in [`IGNORED`]: it is accepted with a warning instead of refused, so
+//! does not act on yet stands in [`ignored()`]: it is accepted with a warning instead of refused, so
 //! that an existing file starts.
 
 mod connectivity;
+mod ignored;
+mod services;
+
+pub use ignored::ignored;
 
 /// Where a key takes effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -92,7 +96,7 @@ const fn map(key: Key) -> Key {
 
 /// The keys that are acted on, in the order of the reference page.
 pub fn all() -> impl Iterator<Item = &'static Key> {
-    KEYS.iter().chain(connectivity::KEYS)
+    KEYS.iter().chain(connectivity::KEYS).chain(services::KEYS)
 }
 
 const KEYS: &[Key] = &[
@@ -143,6 +147,12 @@ const KEYS: &[Key] = &[
         "true or false",
         "false",
         "Readable logs at level debug, and loopback addresses for media.",
+    ),
+    node(
+        "enable_data_tracks",
+        "true or false",
+        "true",
+        "Clients may publish data tracks.",
     ),
     node(
         "enable_participant_data_blob",
@@ -283,6 +293,18 @@ const KEYS: &[Key] = &[
         "20",
         "How long a room is kept after the last participant left.",
     ),
+    node(
+        "room.enable_full_room_in_webhooks",
+        "true or false",
+        "false",
+        "Events of tracks have the whole room, not only its name and sid.",
+    ),
+    map(node(
+        "room.room_configurations",
+        "map of name to `RoomConfiguration`",
+        "none",
+        "Settings, agents and webhooks that `room_preset` of a request or `roomPreset` of a token names. Give all nodes the same.",
+    )),
     cluster(
         "room.enable_remote_unmute",
         "true or false",
@@ -318,6 +340,12 @@ const KEYS: &[Key] = &[
         "bytes",
         "256",
         "Longest display name. 0: no limit.",
+    ),
+    node(
+        "limit.agent_signal_message_size_limit",
+        "bytes",
+        "2097152",
+        "Largest message of an agent's worker. 0: no limit.",
     ),
     cluster(
         "limit.signal_message_size_limit",
@@ -710,86 +738,3 @@ const KEYS: &[Key] = &[
         "Let the demo page end the node's process. Needs `demo.enabled`.",
     ),
 ];
-
-/// LiveKit's keys that are accepted and not acted on; a path stands for everything below it.
-pub const IGNORED: &[&str] = &[
-    "enable_data_tracks",
-    "logging.pion_level",
-    "logging.sample",
-    "logging.component_levels",
-    "debug_handler",
-    "debug_handler_port",
-    "rtc.port_range_start",
-    "rtc.port_range_end",
-    "rtc.use_external_ip",
-    "rtc.advertise_internal_ip",
-    "rtc.external_ip_only",
-    "rtc.skip_external_ip_validation",
-    "rtc.use_ice_lite",
-    "rtc.stun_servers",
-    "rtc.interfaces",
-    "rtc.ips",
-    "rtc.use_mdns",
-    "rtc.batch_io",
-    "rtc.enable_warp",
-    "rtc.packet_buffer_size",
-    "rtc.packet_buffer_size_video",
-    "rtc.packet_buffer_size_audio",
-    "rtc.pli_throttle",
-    "rtc.congestion_control",
-    "rtc.allow_tcp_fallback",
-    "rtc.tcp_fallback_rtt_threshold",
-    "rtc.allow_udp_unstable_fallback",
-    "rtc.reconnect_on_publication_error",
-    "rtc.reconnect_on_subscription_error",
-    "rtc.reconnect_on_data_channel_error",
-    "rtc.data_channel_max_buffered_amount",
-    "rtc.datachannel_lossy_target_latency",
-    "rtc.datachannel_data_track_target_latency",
-    "rtc.forward_stats",
-    "rtc.enable_rtp_stream_restart_detection",
-    "rtc.strict_acks",
-    "redis",
-    "audio",
-    "video",
-    "room.enabled_codecs",
-    "room.playout_delay",
-    "room.sync_streams",
-    "room.create_room_enabled",
-    "room.create_room_timeout",
-    "room.create_room_attempts",
-    "room.enable_full_room_in_webhooks",
-    "room.update_batch_target_size",
-    "room.room_configurations",
-    "limit.num_tracks",
-    "limit.bytes_per_sec",
-    "limit.subscription_limit_video",
-    "limit.subscription_limit_audio",
-    "limit.max_data_track_custom_encoding_length",
-    "limit.agent_signal_message_size_limit",
-    "node_selector",
-    "signal_relay",
-    "psrpc",
-    "turn.relay_range_start",
-    "turn.relay_range_end",
-    "webhook",
-    "ingress",
-    "sip",
-    "agents",
-    "node_stats",
-    "metric",
-    "trace",
-    "api",
-];
-
-/// What is said of an ignored key.
-#[must_use]
-pub fn ignored_because(path: &str) -> &'static str {
-    match path.split('.').next().unwrap_or(path) {
-        "redis" | "psrpc" | "signal_relay" | "node_selector" => {
-            "the nodes agree among themselves and need nothing outside the cluster"
-        }
-        "turn" => "an allocation needs no port of its own",
-        _ => "not supported by this version",
-    }
-}

@@ -4,7 +4,7 @@
 use serde_norway::{Mapping, Value};
 
 use super::ConfigError;
-use super::keys::{self, IGNORED, Shape, ignored_because};
+use super::keys::{self, Shape};
 
 /// A key of LiveKit's that has no effect here.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,17 +19,22 @@ pub struct Ignored {
 ///
 /// # Errors
 /// `UnknownKey` with the nearest known key, or `NotAMap` if the whole is not a map.
-pub fn check(root: &Value) -> Result<Vec<Ignored>, ConfigError> {
+pub fn check(root: &Value, is_strict: bool) -> Result<Vec<Ignored>, ConfigError> {
     let mut ignored = Vec::new();
     match root {
         Value::Null => {}
-        Value::Mapping(map) => walk("", map, &mut ignored)?,
+        Value::Mapping(map) => walk("", map, is_strict, &mut ignored)?,
         _ => return Err(ConfigError::NotAMap),
     }
     Ok(ignored)
 }
 
-fn walk(prefix: &str, map: &Mapping, ignored: &mut Vec<Ignored>) -> Result<(), ConfigError> {
+fn walk(
+    prefix: &str,
+    map: &Mapping,
+    is_strict: bool,
+    ignored: &mut Vec<Ignored>,
+) -> Result<(), ConfigError> {
     for (key, value) in map {
         let name = match key {
             Value::String(name) => name.clone(),
@@ -43,16 +48,13 @@ fn walk(prefix: &str, map: &Mapping, ignored: &mut Vec<Ignored>) -> Result<(), C
         } else {
             format!("{prefix}.{name}")
         };
-        if IGNORED.contains(&path.as_str()) {
-            ignored.push(Ignored {
-                because: ignored_because(&path),
-                path,
-            });
+        if let Some((_, because)) = keys::ignored().find(|(known, _)| *known == path) {
+            ignored.push(Ignored { because, path });
         } else if keys::all().any(|key| key.path == path) {
             // A leaf; its type is checked by the typed structures.
         } else if is_section(&path) {
             match value {
-                Value::Mapping(inner) => walk(&path, inner, ignored)?,
+                Value::Mapping(inner) => walk(&path, inner, is_strict, ignored)?,
                 Value::Null => {}
                 _ => {
                     return Err(ConfigError::Value {
@@ -61,6 +63,11 @@ fn walk(prefix: &str, map: &Mapping, ignored: &mut Vec<Ignored>) -> Result<(), C
                     });
                 }
             }
+        } else if !is_strict {
+            ignored.push(Ignored {
+                path,
+                because: "not a known key",
+            });
         } else {
             return Err(ConfigError::UnknownKey {
                 nearest: nearest(&path),
@@ -77,7 +84,7 @@ fn is_section(path: &str) -> bool {
             .strip_prefix(path)
             .is_some_and(|rest| rest.starts_with('.'))
     };
-    keys::all().any(|key| is_below(key.path)) || IGNORED.iter().any(|known| is_below(known))
+    keys::all().any(|key| is_below(key.path)) || keys::ignored().any(|(known, _)| is_below(known))
 }
 
 /// The known key that looks most like it; `None` if nothing comes near.
@@ -87,7 +94,7 @@ pub fn nearest(path: &str) -> Option<String> {
     let name = last(path);
     keys::all()
         .map(|key| key.path)
-        .chain(IGNORED.iter().copied())
+        .chain(keys::ignored().map(|(path, _)| path))
         .map(|known| {
             // The right name in the wrong section is as good a hint as a slip in the right one.
             let whole = strsim::jaro_winkler(path, known);
@@ -102,11 +109,20 @@ pub fn nearest(path: &str) -> Option<String> {
 /// Lays variables over the tree: `LIVEKIT_RTC_UDP_PORT` and `FLOTILLA_RTC_UDP_PORT` set
 /// `rtc.udp_port`. The second form wins.
 pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
+    for (name, path) in [
+        ("REDIS_HOST", "redis.address"),
+        ("LIVEKIT_TURN_CERT", "turn.cert_file"),
+        ("LIVEKIT_TURN_KEY", "turn.key_file"),
+    ] {
+        if let Some(text) = lookup(name) {
+            set(root, path, Value::String(text));
+        }
+    }
     for prefix in ["LIVEKIT_", "FLOTILLA_"] {
-        for key in keys::all().filter(|key| key.shape == Shape::Scalar) {
-            let name = format!("{prefix}{}", key.path.replace('.', "_").to_uppercase());
+        for key in keys::all().filter(|key| key.shape != Shape::Map) {
+            let name = variable(prefix, key.path);
             if let Some(text) = lookup(&name) {
-                set(root, key.path, scalar(&text));
+                set(root, key.path, value_of(key.shape, &text));
             }
         }
     }
@@ -149,3 +165,40 @@ pub fn set(root: &mut Value, path: &str, value: Value) {
         }
     }
 }
+
+fn variable(prefix: &str, path: &str) -> String {
+    format!("{prefix}{}", path.replace('.', "_").to_uppercase())
+}
+
+/// The key or section without effect that an environment variable sets.
+#[must_use]
+pub fn ignored_variable(name: &str) -> Option<Ignored> {
+    let sets = |path| {
+        name.strip_prefix(&variable("LIVEKIT_", path))
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('_'))
+    };
+    // These two are for SDKs, and often in a server's environment too.
+    let (path, because) = keys::ignored().find(|(path, _)| {
+        sets(path) && !["LIVEKIT_API_KEY", "LIVEKIT_API_SECRET"].contains(&name)
+    })?;
+    Some(Ignored {
+        path: path.to_owned(),
+        because,
+    })
+}
+
+/// A value from a variable or a flag. A list's items are separated by commas.
+#[must_use]
+pub fn value_of(shape: Shape, text: &str) -> Value {
+    match shape {
+        Shape::List => text
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+            .collect(),
+        Shape::Scalar | Shape::Map => scalar(text),
+    }
+}
+
+/// The variable that turns the error for an unknown key into a warning.
+pub const LENIENT: &str = "LIVEKIT_DISABLE_STRICT_CONFIG";

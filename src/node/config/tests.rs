@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use super::keys::{self, IGNORED};
+use super::keys;
 use super::{Config, ConfigError, strict, value};
 
 fn load(text: &str) -> Result<Config, ConfigError> {
@@ -250,7 +250,11 @@ fn table_names_each_key_once_and_none_is_both() {
     let mut seen = BTreeSet::new();
     for key in keys::all() {
         assert!(seen.insert(key.path), "{} twice", key.path);
-        assert!(!IGNORED.contains(&key.path), "{} is also ignored", key.path);
+        assert!(
+            keys::ignored().all(|(path, _)| path != key.path),
+            "{} is also ignored",
+            key.path
+        );
     }
 }
 
@@ -352,4 +356,49 @@ fn the_table_of_limits_is_whole_and_names_what_exists() {
             assert!(is_label, "{quoted} labels no metric: {row}");
         }
     }
+}
+
+#[test]
+fn the_migration_page_has_the_present_table_of_livekits_keys() {
+    let page = include_str!("../../../docs/migrating-from-livekit.md");
+    let table = super::reference::livekit_table();
+    assert!(!table.contains("unknown"), "{table}");
+    assert!(
+        page.ends_with(&table),
+        "replace the table by `flotilla config-reference --livekit`"
+    );
+}
+
+#[test]
+fn variables_set_lists_and_those_without_effect_are_named() {
+    let variables = [
+        (
+            "LIVEKIT_WEBHOOK_URLS",
+            "https://a.example, https://b.example",
+        ),
+        ("REDIS_HOST", "redis:6379"),
+        (strict::LENIENT, "true"),
+    ];
+    let lookup = |name: &str| {
+        variables
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| (*value).to_owned())
+    };
+    let config = Config::load(None, Some("news: 1"), &[], lookup).expect("is valid");
+    assert_eq!(config.services.webhooks.all.len(), 2);
+    assert!(
+        config
+            .ignored
+            .iter()
+            .map(|key| &key.path)
+            .eq(["news", "redis"])
+    );
+    let named = [
+        "LIVEKIT_AUDIO_ACTIVE_LEVEL",
+        "LIVEKIT_API_KEY",
+        "LIVEKIT_PORT",
+    ]
+    .map(|name| Some(strict::ignored_variable(name)?.path));
+    assert_eq!(named, [Some("audio".to_owned()), None, None]);
 }

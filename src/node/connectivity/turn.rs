@@ -6,6 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::{Range, RangeInclusive};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
@@ -28,6 +29,10 @@ use crate::telemetry::Metrics;
 const RELAYED_PORTS: RangeInclusive<u16> = 16_384..=u16::MAX;
 /// How long a nonce can begin a session.
 const NONCE_PERIOD_MS: u64 = 3_600_000;
+/// Seconds of silence after which an allocation is taken as left behind. libwebrtc checks a spare path every 25 s.
+const SILENT_AFTER_S: u64 = 40;
+/// With its silent allocations, a participant may have this many times its quota.
+const SILENT_FACTOR: usize = 4;
 
 /// What a TURN server is made from.
 pub struct TurnSettings {
@@ -41,6 +46,8 @@ pub struct TurnSettings {
     pub per_participant: usize,
     /// An allocation over UDP takes a place, as a connection does.
     pub places: Places,
+    /// Cleared when the node stops. It grants no allocation then.
+    pub open: Arc<AtomicBool>,
     /// Counters.
     pub metrics: Arc<Metrics>,
 }
@@ -49,6 +56,7 @@ pub struct TurnSettings {
 pub struct TurnServer {
     settings: TurnSettings,
     nonce_key: hmac::Key,
+    started: Instant,
     allocations: Mutex<Allocations>,
 }
 
@@ -57,7 +65,18 @@ struct Allocations {
     ports: HashSet<u16>,
     /// Ports are given in turn, because other nodes remember a path for a while.
     last_port: u16,
-    by_participant: HashMap<ParticipantSid, usize>,
+    by_participant: HashMap<ParticipantSid, Vec<HeardAt>>,
+}
+
+/// Seconds from the server's start to the last message of an allocation.
+type HeardAt = Arc<AtomicU64>;
+
+/// A client that changes its network cannot delete its allocations, so silent ones count less.
+fn is_quota_reached(allocations: &[HeardAt], quota: usize, now_s: u64) -> bool {
+    let live = allocations
+        .iter()
+        .filter(|at| now_s < at.load(Ordering::Relaxed) + SILENT_AFTER_S);
+    quota > 0 && (allocations.len() >= quota * SILENT_FACTOR || live.count() >= quota)
 }
 
 /// An allocation's share of the quotas. It is free again when this is dropped.
@@ -65,6 +84,7 @@ pub(super) struct Reservation {
     server: Arc<TurnServer>,
     sid: ParticipantSid,
     port: u16,
+    heard_at: HeardAt,
     _place: Option<Place>,
 }
 
@@ -101,6 +121,7 @@ impl TurnServer {
         let last_port = rand::random_range(RELAYED_PORTS);
         Arc::new(Self {
             settings,
+            started: Instant::now(),
             nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
             allocations: Mutex::new(Allocations {
                 last_port,
@@ -155,8 +176,12 @@ impl TurnServer {
         sid: ParticipantSid,
         place: Option<Place>,
     ) -> Result<Reservation, TurnError> {
-        let mut all = self.lock();
-        if all.by_participant.get(&sid) == Some(&self.settings.per_participant) {
+        if !self.settings.open.load(Ordering::Relaxed) {
+            return Err(TurnError::NoCapacity);
+        }
+        let (mut all, now_s) = (self.lock(), self.started.elapsed().as_secs());
+        let own = all.by_participant.get(&sid);
+        if own.is_some_and(|own| is_quota_reached(own, self.settings.per_participant, now_s)) {
             return Err(TurnError::Quota);
         }
         let mut ports = (all.last_port..=u16::MAX).skip(1).chain(RELAYED_PORTS);
@@ -164,12 +189,17 @@ impl TurnServer {
             .find(|port| all.ports.insert(*port))
             .ok_or(TurnError::NoCapacity)?;
         all.last_port = port;
-        *all.by_participant.entry(sid.clone()).or_default() += 1;
+        let heard_at = HeardAt::new(now_s.into());
+        all.by_participant
+            .entry(sid.clone())
+            .or_default()
+            .push(heard_at.clone());
         self.settings.metrics.turn_allocations.inc();
         Ok(Reservation {
             server: self.clone(),
             sid,
             port,
+            heard_at,
             _place: place,
         })
     }
@@ -185,8 +215,11 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         let mut all = self.server.lock();
         all.ports.remove(&self.port);
-        if let Some((sid, count @ 2..)) = all.by_participant.remove_entry(&self.sid) {
-            all.by_participant.insert(sid, count - 1);
+        if let Some((sid, mut own)) = all.by_participant.remove_entry(&self.sid)
+            && own.len() > 1
+        {
+            own.retain(|other| !Arc::ptr_eq(other, &self.heard_at));
+            all.by_participant.insert(sid, own);
         }
         self.server.settings.metrics.turn_allocations.dec();
     }
@@ -235,6 +268,12 @@ impl TurnClient {
     pub fn handle(&mut self, now: Instant, message: &[u8]) -> TurnStep {
         let output = self.session.handle(now, message, &mut self.account);
         let server = &self.account.server;
+        if let Some(reservation) = &self.account.reservation {
+            reservation.heard_at.store(
+                now.duration_since(server.started).as_secs(),
+                Ordering::Relaxed,
+            );
+        }
         let (step, error) = match output {
             TurnOutput::Reply(reply, error) => (TurnStep::Reply(reply), error),
             TurnOutput::Discard(error) => (TurnStep::Discard, Some(error)),
@@ -268,5 +307,20 @@ impl TurnClient {
             .as_ref()
             .map(Arc::downgrade)
             .unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_allocations_make_room_up_to_a_bound() {
+        let heard_at_0 = |count| vec![HeardAt::default(); count];
+        assert!(!is_quota_reached(&heard_at_0(1), 2, 0));
+        assert!(is_quota_reached(&heard_at_0(2), 2, 39));
+        assert!(!is_quota_reached(&heard_at_0(7), 2, 40));
+        assert!(is_quota_reached(&heard_at_0(8), 2, 40));
+        assert!(!is_quota_reached(&heard_at_0(8), 0, 0));
     }
 }

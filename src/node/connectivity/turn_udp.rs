@@ -135,3 +135,15 @@ fn is_request(message: &[u8]) -> bool {
         .first_chunk()
         .is_some_and(|kind| u16::from_be_bytes(*kind) & 0xc110 == 0)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn media_of_a_former_allocation_is_no_request() {
+        let (allocate, send_indication, channel_data) = ([0, 3], [0, 0x16], [0x40, 0]);
+        assert!(is_request(&allocate));
+        assert!(!is_request(&send_indication) && !is_request(&channel_data) && !is_request(&[0]));
+    }
+}

@@ -5,12 +5,14 @@
 //! engine's restart all go through [`Reconciler::everything`]: there is no special path.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use flotilla_media::command::Command;
+use flotilla_media::relay::link::{NODE_ID_MAX, sibling};
 use flotilla_model::State;
 use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::extension::FORWARDED_HOME;
 use flotilla_model::id::{BootId, Epoch, NodeId, RoomName, TrackSid, fnv1a};
 use flotilla_model::track::Track;
 
@@ -28,11 +30,13 @@ pub struct ShardOrder {
 /// What the engines were told.
 pub struct Reconciler {
     node: NodeId,
-    shards: usize,
+    /// Where each shard is bound.
+    shards: Vec<SocketAddr>,
     links: Vec<BTreeMap<NodeId, (BootId, SocketAddr)>>,
     /// Nodes that the shards know to be lost.
     lost: BTreeSet<NodeId>,
-    rooms: HashMap<RoomName, Told>,
+    /// By room and shard. A room's forwarded tracks are on the shards of other rooms too.
+    rooms: HashMap<RoomName, BTreeMap<usize, Told>>,
 }
 
 /// What a room's shard was told of its relays.
@@ -65,17 +69,29 @@ impl Reconciler {
     /// Nothing told yet.
     #[must_use]
     pub fn new(node: NodeId, shards: usize) -> Self {
+        Self::with_addresses(node, vec![(Ipv4Addr::LOCALHOST, 0).into(); shards])
+    }
+
+    /// The same for shards that are bound to these addresses.
+    #[must_use]
+    pub fn with_addresses(node: NodeId, mut shards: Vec<SocketAddr>) -> Self {
+        for address in shards
+            .iter_mut()
+            .filter(|address| address.ip().is_unspecified())
+        {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
         Self {
             node,
+            links: vec![BTreeMap::new(); shards.len()],
             shards,
-            links: vec![BTreeMap::new(); shards],
             lost: BTreeSet::new(),
             rooms: HashMap::new(),
         }
     }
 
     fn shard_of(&self, room: &RoomName) -> usize {
-        (fnv1a(room.as_str().as_bytes()) % self.shards as u64) as usize
+        (fnv1a(room.as_str().as_bytes()) % self.shards.len() as u64) as usize
     }
 
     /// Orders that follow from a change's events.
@@ -92,9 +108,16 @@ impl Reconciler {
                 Event::Room { room, change, .. } => match change {
                     RoomEvent::RoutesChanged
                     | RoomEvent::Closed(_)
-                    | RoomEvent::TrackUpdated { .. }
-                    | RoomEvent::ParticipantLeft { .. } => {
+                    | RoomEvent::TrackUpdated { .. } => {
                         rooms.insert(room);
+                        rooms.extend(sources(state, room));
+                    }
+                    RoomEvent::ParticipantLeft { participant, .. } => {
+                        rooms.insert(room);
+                        rooms.extend(&participant.extension.forwarded_from);
+                    }
+                    RoomEvent::ParticipantMoved(one) if !one.extension.forwards.is_empty() => {
+                        _ = rooms.insert(room)
                     }
                     _ => {}
                 },
@@ -116,7 +139,7 @@ impl Reconciler {
                 .rooms
                 .iter()
                 .filter(|(_, room)| !room.routes.is_empty())
-                .map(|(name, _)| name.clone()),
+                .flat_map(|(name, _)| sources(state, name).chain([name]).cloned()),
         );
         for room in &rooms {
             self.room(room, state, &mut orders);
@@ -141,14 +164,22 @@ impl Reconciler {
         let (Command::Unpublish { track }, Some(name)) = (&order.command, &order.room) else {
             return false;
         };
-        let told = self.rooms.get(name);
+        let told = self.rooms.get(name).and_then(|all| all.get(&order.shard));
         told.is_some_and(|told| told.incoming.contains_key(track))
-            || self.is_published_here(name, track, state)
+            || self.is_published_here((name, order.shard), track, state)
     }
 
     /// A track whose publisher moved here is the publisher's session's from then on.
-    fn is_published_here(&self, name: &RoomName, track: &TrackSid, state: &State) -> bool {
-        let room = state.rooms.get(name);
+    fn is_published_here(
+        &self,
+        (name, shard): (&RoomName, usize),
+        track: &TrackSid,
+        state: &State,
+    ) -> bool {
+        let room = state
+            .rooms
+            .get(name)
+            .filter(|_| shard == self.shard_of(name));
         room.and_then(|room| room.track(track))
             .is_some_and(|(publisher, _)| publisher.home == self.node)
     }
@@ -158,15 +189,15 @@ impl Reconciler {
         if let Some(links) = self.links.get_mut(shard) {
             links.clear();
         }
-        let shards = self.shards as u64;
-        self.rooms
-            .retain(|name, _| (fnv1a(name.as_str().as_bytes()) % shards) as usize != shard);
+        for told in self.rooms.values_mut() {
+            told.remove(&shard);
+        }
     }
 
     fn links(&mut self, state: &State, orders: &mut Vec<ShardOrder>) {
         let lost = state.all_nodes().filter(|node| node.state.is_lost());
         let known = std::mem::replace(&mut self.lost, lost.map(|node| node.id).collect());
-        for shard in 0..self.shards {
+        for shard in 0..self.shards.len() {
             orders.extend(self.lost.difference(&known).map(|node| ShardOrder {
                 shard,
                 room: None,
@@ -208,9 +239,24 @@ impl Reconciler {
     }
 
     fn room(&mut self, name: &RoomName, state: &State, orders: &mut Vec<ShardOrder>) {
-        let shard = self.shard_of(name);
         let wanted = self.wanted(name, state);
-        let told = self.rooms.remove(name).unwrap_or_default();
+        let (told, nothing) = (self.rooms.remove(name).unwrap_or_default(), Told::default());
+        for shard in told.keys().chain(wanted.keys()).collect::<BTreeSet<_>>() {
+            let relays = [&told, &wanted].map(|all| all.get(shard).unwrap_or(&nothing));
+            self.compare((name, *shard), relays, state, orders);
+        }
+        if !wanted.is_empty() {
+            self.rooms.insert(name.clone(), wanted);
+        }
+    }
+
+    fn compare(
+        &self,
+        (name, shard): (&RoomName, usize),
+        [told, wanted]: [&Told; 2],
+        state: &State,
+        orders: &mut Vec<ShardOrder>,
+    ) {
         let mut order = |command| {
             orders.push(ShardOrder {
                 shard,
@@ -218,6 +264,18 @@ impl Reconciler {
                 command,
             });
         };
+        for node in wanted.siblings().difference(&told.siblings()).copied() {
+            let address = (0..)
+                .zip(&self.shards)
+                .find(|(shard, _)| sibling(*shard) == node);
+            if let Some(((_, address), own)) = address.zip(state.node(self.node)) {
+                order(Command::SetLink {
+                    node,
+                    boot: own.boot,
+                    address: *address,
+                });
+            }
+        }
         for (track, node) in told.outgoing.difference(&wanted.outgoing) {
             order(Command::StopRelayTo {
                 track: track.clone(),
@@ -225,7 +283,9 @@ impl Reconciler {
             });
         }
         for track in told.incoming.keys() {
-            if !wanted.incoming.contains_key(track) && !self.is_published_here(name, track, state) {
+            if !wanted.incoming.contains_key(track)
+                && !self.is_published_here((name, shard), track, state)
+            {
                 order(Command::Unpublish {
                     track: track.clone(),
                 });
@@ -255,36 +315,79 @@ impl Reconciler {
                 });
             }
         }
-        if !wanted.outgoing.is_empty() || !wanted.incoming.is_empty() {
-            self.rooms.insert(name.clone(), wanted);
-        }
     }
 
-    fn wanted(&self, name: &RoomName, state: &State) -> Told {
-        let mut wanted = Told::default();
+    fn wanted(&self, name: &RoomName, state: &State) -> BTreeMap<usize, Told> {
+        let (mut wanted, own) = (BTreeMap::<_, Told>::new(), self.shard_of(name));
         let Some(room) = state.rooms.get(name) else {
             return wanted;
         };
-        for sid in room.routes.keys() {
-            for route in state.relays(room, sid).iter() {
+        for (publisher, track) in room.tracks() {
+            let incoming = |from, epoch| Incoming {
+                from,
+                epoch,
+                track: track.clone(),
+            };
+            let sid = || track.sid.clone();
+            for route in state.relays(room, &track.sid).iter() {
                 if route.from == self.node {
-                    wanted.outgoing.insert((sid.clone(), route.to));
-                } else if route.to == self.node
-                    && let Some((_, track)) = room.track(sid)
-                {
-                    wanted.incoming.insert(
-                        sid.clone(),
-                        Incoming {
-                            from: route.from,
-                            epoch: route.epoch,
-                            track: track.clone(),
-                        },
-                    );
+                    wanted
+                        .entry(own)
+                        .or_default()
+                        .outgoing
+                        .insert((sid(), route.to));
+                } else if route.to == self.node {
+                    wanted
+                        .entry(own)
+                        .or_default()
+                        .incoming
+                        .insert(sid(), incoming(route.from, route.epoch));
                 }
+            }
+            let here = state
+                .forwarded_to(publisher, &track.sid)
+                .filter(|(_, node)| *node == self.node);
+            for other in here
+                .map(|(room, _)| self.shard_of(room))
+                .filter(|other| *other != own)
+            {
+                wanted
+                    .entry(own)
+                    .or_default()
+                    .outgoing
+                    .insert((sid(), sibling(other as u16)));
+                wanted
+                    .entry(other)
+                    .or_default()
+                    .incoming
+                    .insert(sid(), incoming(sibling(own as u16), publisher.epoch));
             }
         }
         wanted
     }
+}
+
+impl Told {
+    /// The other shards of this node that it relays with.
+    fn siblings(&self) -> BTreeSet<NodeId> {
+        let nodes = self
+            .outgoing
+            .iter()
+            .map(|(_, to)| *to)
+            .chain(self.incoming.values().map(|one| one.from));
+        nodes.filter(|node| node.0 > NODE_ID_MAX).collect()
+    }
+}
+
+/// The rooms whose participants are forwarded to a room. Their relays serve its subscribers.
+fn sources<'a>(state: &'a State, name: &RoomName) -> impl Iterator<Item = &'a RoomName> + use<'a> {
+    let room = state
+        .rooms
+        .get(name)
+        .filter(|room| room.homes.contains_key(&FORWARDED_HOME));
+    room.into_iter()
+        .flat_map(|room| room.participants.values())
+        .filter_map(|one| one.extension.forwarded_from.as_ref())
 }
 
 #[cfg(test)]

@@ -216,7 +216,7 @@ impl JoinLimit {
         Self(Mutex::new(WriteBudget::new(rate, Instant::now())))
     }
 
-    fn take(&self) -> Result<(), HttpError> {
+    pub(super) fn take(&self) -> Result<(), HttpError> {
         let mut budget = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if budget.try_take(Instant::now(), 0) {
             return Ok(());

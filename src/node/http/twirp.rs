@@ -1,7 +1,7 @@
-//! The server API: `POST /twirp/livekit.RoomService/<Method>`, protobuf or JSON.
+//! The server API: `POST /twirp/livekit.<Service>/<Method>`, protobuf or JSON.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
@@ -9,15 +9,19 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
-use flotilla_model::command::{Command, Reply};
+use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::id::{RequestId, UnixMillis};
 use flotilla_raft::ProposeError;
 use flotilla_signal::id_source::IdSource;
-use flotilla_signal::room_service::{self, ApiError, ApiRequest, Call, Code, Format, SendData};
+use flotilla_signal::room_service::rpc::Rpc;
+use flotilla_signal::room_service::{
+    self, ApiError, ApiRequest, Call, Code, Format, SendData, dispatch,
+};
 use flotilla_signal::session::CommitError;
 use flotilla_signal::token::{self, Claims};
 use rand::RngCore as _;
 use sha2::{Digest as _, Sha256};
+use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
 use super::{Shared, bearer};
@@ -26,7 +30,8 @@ use crate::receipt::Pending;
 use crate::session::new_request;
 use crate::telemetry::{known_label, status_label};
 
-const SERVICE: &str = "livekit.RoomService";
+/// How long a call waits for a moved participant to join its new room.
+const ARRIVAL_MAX: Duration = Duration::from_secs(10);
 /// Header by which LiveKit's server SDKs name all attempts of one call.
 const REQUEST_ID: &str = "x-livekit-request-id";
 /// Header by which a caller asks that its change survives the loss of a region.
@@ -52,7 +57,8 @@ async fn call(
         parts.next().unwrap_or_default(),
     );
     let result = answer(&shared, service, method, &headers, body).await;
-    let label = known_label(method, room_service::METHODS);
+    let (name, methods) = service_of(method);
+    let label = known_label(method, methods);
     let (status, code) = match &result {
         Ok(_) => ("success", 200),
         Err(error) => ("failure", error.status()),
@@ -60,16 +66,25 @@ async fn call(
     shared
         .metrics
         .twirp_requests
-        .with_label_values(&["RoomService", label, status, status_label(code)])
+        .with_label_values(&[name, label, status, status_label(code)])
         .inc();
     shared
         .metrics
         .twirp_latency
-        .with_label_values(&["RoomService", label, status])
+        .with_label_values(&[name, label, status])
         .observe(started.elapsed().as_secs_f64() * 1000.0);
     match result {
         Ok((format, body)) => respond(200, format.content_type(), body),
         Err(error) => respond(error.status(), "application/json", error.body()),
+    }
+}
+
+/// The service that has a method, and all its methods.
+fn service_of(method: &str) -> (&'static str, &'static [&'static str]) {
+    if dispatch::METHODS.contains(&method) {
+        ("AgentDispatchService", dispatch::METHODS)
+    } else {
+        ("RoomService", room_service::METHODS)
     }
 }
 
@@ -88,7 +103,7 @@ async fn answer(
 ) -> Result<(Format, Vec<u8>), ApiError> {
     let route = format!("POST /twirp/{service}/{method}");
     // Before the body: strangers have nothing to send.
-    let (format, claims) = match admit(shared, service, &route, headers) {
+    let (format, claims) = match admit(shared, (service, method), &route, headers) {
         Ok(admitted) => admitted,
         Err(error) => {
             discard(body);
@@ -123,10 +138,7 @@ async fn answer(
             after,
             answer,
         } => {
-            if !shared.sessions.may_write(&command) {
-                let text = "too many changes by the server API on this node; try again later";
-                return Err(ApiError::new(Code::ResourceExhausted, text));
-            }
+            check_rate(shared, &command)?;
             let needs_copy = needs_copy(shared, headers)?;
             // A copy of the second change includes the first. A missing copy must not stop a revocation.
             let mut result = propose(shared, id, command, needs_copy && after.is_none()).await;
@@ -139,8 +151,31 @@ async fn answer(
                     result = after;
                 }
             }
-            answer.finish(result.as_ref())?
+            let body = answer.finish(result.as_ref())?;
+            let shown = timeout(
+                ARRIVAL_MAX,
+                shared.group.wait_for(|state| answer.is_shown_by(state)),
+            )
+            .await;
+            shown.map_err(|_| {
+                ApiError::new(
+                    Code::DeadlineExceeded,
+                    "the participant has not joined the destination room yet",
+                )
+            })?;
+            body
         }
+        Call::Dispatch(call) => {
+            let before = read(shared).await?;
+            if let Some(command) = call.command.clone() {
+                check_rate(shared, &command)?;
+                propose(shared, id, command, needs_copy(shared, headers)?)
+                    .await
+                    .map_err(|error| ApiError::from(&error))?;
+            }
+            call.finish(&request, &before, &shared.group.state())?
+        }
+        Call::Rpc(rpc) => perform_rpc(shared, &rpc).await?,
         Call::Read(query) => query.run(&*read(shared).await?)?,
         Call::Send(send) => send_data(shared, &send).await?,
     };
@@ -150,11 +185,11 @@ async fn answer(
 /// What a request's headers say: the format of its body, and what its caller may do.
 fn admit(
     shared: &Shared,
-    service: &str,
+    (service, method): (&str, &str),
     route: &str,
     headers: &HeaderMap,
 ) -> Result<(Format, Claims), ApiError> {
-    if service != SERVICE {
+    if service.strip_prefix("livekit.") != Some(service_of(method).0) {
         return Err(ApiError::no_route(route));
     }
     let header = |name| {
@@ -248,7 +283,7 @@ async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError
     let Some(room) = state.rooms.get(&send.room) else {
         return Err(ApiError::new(
             Code::NotFound,
-            flotilla_model::command::Rejection::RoomNotFound.to_string(),
+            Rejection::RoomNotFound.to_string(),
         ));
     };
     let hub = &shared.sessions.hub;
@@ -257,4 +292,39 @@ async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError
         hub.distribute(&send.room, message, Pending::default());
     }
     Ok(send.finish())
+}
+
+fn check_rate(shared: &Shared, command: &Command) -> Result<(), ApiError> {
+    let text = "too many changes by the server API on this node; try again later";
+    shared
+        .sessions
+        .may_write(command)
+        .then_some(())
+        .ok_or_else(|| ApiError::new(Code::ResourceExhausted, text))
+}
+
+async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
+    let is_absent = |state: &flotilla_model::State| {
+        state
+            .rooms
+            .get(&rpc.room)
+            .and_then(|room| room.participants.get(&rpc.callee))
+            .is_none_or(|one| one.is_forwarded())
+    };
+    if is_absent(&*read(shared).await?) {
+        return Err(ApiError::rejected(&Rejection::ParticipantNotFound));
+    }
+    let hub = &shared.sessions.hub;
+    let answer = hub.calls().expect(rpc.caller.clone());
+    hub.distribute(&rpc.room, Arc::new(rpc.message.clone()), Pending::default());
+    let left = async {
+        shared.group.wait_for(is_absent).await;
+        // An answer can be slower than the departure after it.
+        sleep(Duration::from_millis(500)).await;
+    };
+    tokio::select! {
+        Ok(packet) = answer => rpc.finish(&packet),
+        () = left => Err(ApiError::new(Code::Unavailable, "the participant has left")),
+        () = sleep(rpc.timeout) => Err(ApiError::new(Code::DeadlineExceeded, "the participant did not answer in time")),
+    }
 }

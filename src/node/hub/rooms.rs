@@ -12,7 +12,6 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{
     BootId, Epoch, Identity, NodeId, ParticipantSid, Revision, RoomName, TrackSid, UnixMillis,
 };
-use flotilla_model::participant::Participant;
 use flotilla_raft::Change;
 use flotilla_signal::data::{Cache, DataOut, Nonces, Sent, nonce};
 use flotilla_signal::media::Channel;
@@ -24,11 +23,13 @@ use crate::session::handover::Checkpoints;
 use crate::session::inbox::{Inbox, Message};
 
 mod ahead;
+mod audience;
 mod convert;
 mod pace;
 mod replay;
 
 use ahead::{Ahead, Waiting};
+use audience::{deliver, deliver_levels, nodes_for, nodes_of_audience};
 use convert::from_proto;
 pub(super) use convert::to_proto;
 use pace::{PausedBy, RemoteSender};
@@ -426,6 +427,13 @@ impl Rooms {
             self.begin_again(name, before);
         }
         match event {
+            // A copy has the sids of its original's tracks, and no client.
+            RoomEvent::ParticipantJoined(one)
+            | RoomEvent::ParticipantLeft {
+                participant: one, ..
+            }
+            | RoomEvent::TrackUnpublished { publisher: one, .. }
+                if one.is_forwarded() => {}
             RoomEvent::ParticipantJoined(participant) => self.replay(now, name, participant),
             RoomEvent::ParticipantMoved(participant) => {
                 let is_here = participant.home == self.node;
@@ -614,7 +622,12 @@ impl Rooms {
                 let share = sender
                     .or_insert_with(|| RemoteSender::new(from))
                     .add(from, message.payload.len());
-                self.missed += deliver(local, &message, sent_at, Some(&share));
+                self.missed += deliver(
+                    (local, room.map(Arc::as_ref)),
+                    &message,
+                    sent_at,
+                    Some(&share),
+                );
                 self.pace_sender(now, &name, &message.from);
             }
             None => {}
@@ -642,9 +655,8 @@ impl Rooms {
         message: Arc<DataOut>,
         Pending { receipt, share }: Pending,
     ) {
-        let elsewhere = nodes_for(&self.state, name, self.node, |participant| {
-            message.is_for(&participant.identity)
-        });
+        let room = self.state.rooms.get(name).map(Arc::as_ref);
+        let elsewhere = nodes_of_audience(&self.state, name, self.node, &message);
         let keeper = if elsewhere.iter().all(|node| self.is_remote(*node)) {
             self.keeper(name, &message)
         } else {
@@ -664,7 +676,7 @@ impl Rooms {
             message: Arc::clone(&message),
         };
         if local.is_news(&message) {
-            self.missed += deliver(local, &message, revision, share.as_ref());
+            self.missed += deliver((local, room), &message, revision, share.as_ref());
             local.cache.push(sent.clone());
             local.note(origin, sent.clone());
         }
@@ -725,7 +737,12 @@ impl Rooms {
     pub fn speak(&mut self, levels: &[(TrackSid, f32)]) {
         let mut by_room: BTreeMap<&RoomName, Vec<(TrackSid, f32)>> = BTreeMap::new();
         for (track, level) in levels {
-            if let Some(room) = self.tracks.get(track) {
+            let own = self.tracks.get(track);
+            let publisher = own.and_then(|name| self.state.rooms.get(name)?.track(track));
+            let forwards = publisher
+                .into_iter()
+                .flat_map(|(one, _)| one.extension.forwards.keys());
+            for room in forwards.chain(own) {
                 by_room
                     .entry(room)
                     .or_default()
@@ -808,64 +825,5 @@ impl Rooms {
             reached: passed.into_iter().chain(kept).max().unwrap_or_default(),
             ..proto::ClaimReply::default()
         }
-    }
-}
-
-/// Other nodes that serve participants of a room who are to get something.
-fn nodes_for(
-    state: &State,
-    name: &RoomName,
-    here: NodeId,
-    wants: impl Fn(&Participant) -> bool,
-) -> BTreeSet<NodeId> {
-    state.rooms.get(name).map_or_else(BTreeSet::new, |room| {
-        room.participants
-            .values()
-            .filter(|participant| participant.home != here && wants(participant))
-            .map(|participant| participant.home)
-            .collect()
-    })
-}
-
-/// To everybody here whom a message is for. Numbered ones are sent again, in order, to whoever
-/// moves: those who came from elsewhere after the state in view of which they were sent take them
-/// only as the next one. Returns how many were missed.
-fn deliver(
-    local: &LocalRoom,
-    message: &Arc<DataOut>,
-    sent_at: Revision,
-    share: Option<&Share>,
-) -> Missed {
-    let mut missed = Missed::default();
-    for session in local.sessions.values() {
-        if !session.joined || !message.is_for(&session.identity) {
-            continue;
-        }
-        let data = if message.sequence == 0 || session.since <= sent_at {
-            Message::Data(message.clone(), share.cloned())
-        } else if session.adopted.is_some() {
-            Message::EarlyData(message.clone())
-        } else {
-            continue;
-        };
-        if message.channel == Channel::Reliable {
-            missed.reliable += u64::from(!session.inbox.pass(data));
-        } else {
-            missed.lossy += u64::from(!session.inbox.offer(data));
-        }
-    }
-    missed
-}
-
-impl std::ops::AddAssign for Missed {
-    fn add_assign(&mut self, other: Self) {
-        self.reliable += other.reliable;
-        self.lossy += other.lossy;
-    }
-}
-
-fn deliver_levels(local: &LocalRoom, levels: Arc<[(TrackSid, f32)]>) {
-    for session in local.sessions.values().filter(|session| session.joined) {
-        session.inbox.offer(Message::Speakers(levels.clone()));
     }
 }

@@ -110,6 +110,7 @@ impl Api<'_> {
             own,
             peers,
             per_participant: config.per_participant(),
+            open: self.region.open.clone(),
             places: self.admission.places.clone(),
             metrics: self.start.metrics.clone(),
         })

@@ -8,7 +8,7 @@ use flotilla_media::path::Carrier;
 use tokio::net::TcpListener;
 use tracing::warn;
 
-use super::ports::{further_addresses, taken};
+use super::ports::{covers, further_addresses, taken};
 use crate::config::{Config, TurnConfig};
 use crate::connectivity::Services;
 use crate::connectivity::tls::Certificates;
@@ -86,13 +86,26 @@ impl ClientPorts {
                 continue;
             }
             let listener = http::listen(address, key == "shared_port")
-                .with_context(|| taken("TCP", key, address))?;
+                .with_context(|| self.why_taken(key, address))?;
             let (bound, mut services) = (listener.local_addr()?, Services::default());
             add(&mut services);
             port = bound.port();
             self.tcp.push((bound, listener, services));
         }
         Ok(port)
+    }
+
+    fn why_taken(&self, key: &str, address: SocketAddr) -> String {
+        let overlaps = |own: &SocketAddr| {
+            own.port() == address.port()
+                && (covers(own.ip(), address.ip()) || covers(address.ip(), own.ip()))
+        };
+        match self.tcp.iter().find(|(own, ..)| overlaps(own)) {
+            Some((own, ..)) => format!(
+                "`{key}` needs {address}, but another key has {own}. Keys that share a port must bind the same addresses"
+            ),
+            None => taken("TCP", key, address),
+        }
     }
 
     fn open_turn(&mut self, turn: &TurnConfig, media: &[IpAddr]) -> anyhow::Result<()> {

@@ -25,7 +25,7 @@ use crate::control::addresses as moving_addresses;
 use crate::control::fence::{Fence, FenceConfig};
 use crate::control::health::{self, Outcomes};
 use crate::control::takeovers::Takeovers;
-use crate::control::{Follower, detours, drain, failure, orphans, rebalance, register};
+use crate::control::{Follower, detours, drain, failure, orphans, rebalance, register, webhooks};
 use crate::mesh::REMOTE_BOUND;
 use crate::mesh::software_version;
 use crate::regions::Remote;
@@ -150,6 +150,30 @@ impl Region {
         remote.catch_up().await;
     }
 
+    /// Starts the delivery of webhooks. Returns when the log has this node's URLs, so its first room has events.
+    pub(super) async fn start_webhooks(
+        &self,
+        start: &Start,
+        clients: &ClientRuntime,
+        tasks: &mut Tasks,
+    ) {
+        let (id, group, config) = (
+            start.id,
+            self.sessions.group.clone(),
+            start.config.services.webhooks.clone(),
+        );
+        let poster = webhooks::Poster::new(self.sessions.clone(), &config, &start.addresses.fixed);
+        if !webhooks::configure(id, &group, &config.all).await {
+            tracing::warn!("webhooks begin when all nodes have this version");
+        }
+        clients.spawn(tasks, async move {
+            while !webhooks::configure(id, &group, &config.all).await {
+                tokio::time::sleep(REGIONS_INTERVAL).await;
+            }
+            webhooks::deliver(group, poster).await
+        });
+    }
+
     /// Starts the fence, the detours and the detection of failures.
     fn watch_nodes(&self, start: &Start, member: &Member, record: NodeRecord, tasks: &mut Tasks) {
         let Member {
@@ -272,6 +296,7 @@ async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> an
         set("revision", status.revision.0);
         set("snapshot_retries", group.health().retries);
         metrics.observe_regions(&group.state());
+        metrics.services.observe(group.time(), &group.state());
         let (mut totals, mut discards) = (BTreeMap::new(), BTreeMap::new());
         let mut paths = BTreeMap::from(PathKind::NAMES.map(|name| (name, 0)));
         for shard in shards.handles() {
@@ -351,6 +376,8 @@ fn session_config(start: &Start) -> SessionConfig {
         },
         remote_unmute: room.enable_remote_unmute,
         data_blobs: config.data_blobs,
+        data_tracks: config.services.data_tracks,
+        room_presets: config.services.room_presets.clone(),
         ..defaults
     }
 }

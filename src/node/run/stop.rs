@@ -47,6 +47,8 @@ impl Node {
         }
         self.wait_for_lent_paths().await;
         self.leave_nobody_behind().await;
+        // Other nodes now ask the clients of this node's TURN allocations to resume.
+        self.wait_for_lent_paths().await;
         self.group.shutdown().await;
         self.mesh.stop();
         let ports = [self.stop_cluster_port.take(), self.stop_admin_port.take()];

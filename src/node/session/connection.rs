@@ -400,7 +400,7 @@ fn close_frame(code: u16, reason: &str) -> Frame {
 
 /// Sends a close frame and gives the client a moment to answer it, so that everything sent before
 /// has been read when the connection goes.
-async fn close(socket: &mut WebSocket, code: u16, reason: &str) {
+pub async fn close(socket: &mut WebSocket, code: u16, reason: &str) {
     let sent = tokio::time::timeout(FLUSH_MAX, socket.send(close_frame(code, reason))).await;
     if matches!(sent, Ok(Ok(()))) {
         let _ = tokio::time::timeout(CLOSE_MAX, async {

@@ -22,6 +22,7 @@ use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
 use flotilla_signal::media::{Event, Target};
+use flotilla_signal::quirks::quirks;
 use tracing::{debug, info};
 
 use super::Sessions;
@@ -360,6 +361,7 @@ pub(super) fn go_on_orders(
             Target::Subscriber => PeerRole::Subscriber,
         },
         negotiated_channels: single && client.protocol >= FIXED_CHANNELS_SINCE,
+        quirks: quirks(client, ""),
         lender,
         from: Box::new(from.parse()),
     });

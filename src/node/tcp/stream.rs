@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use prometheus::IntGauge;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -55,6 +56,14 @@ pub struct Activity {
     /// Milliseconds from `begun` until it last did something that counts.
     last: AtomicU64,
     phase: AtomicU64,
+    /// Counts it as open, also after its socket has moved to a shard.
+    open: IntGauge,
+}
+
+impl Drop for Activity {
+    fn drop(&mut self) {
+        self.open.dec();
+    }
 }
 
 /// Where an HTTP connection is.
@@ -69,8 +78,10 @@ pub enum Phase {
 }
 
 impl Activity {
-    pub(super) fn new(place: Place, client: SocketAddr) -> Self {
+    pub(super) fn new(place: Place, client: SocketAddr, open: IntGauge) -> Self {
+        open.inc();
         Self {
+            open,
             place,
             client,
             begun: Instant::now(),
@@ -145,10 +156,6 @@ impl Stream {
     ) -> Self {
         let activity = Arc::new(activity);
         let dismissed = Box::pin(activity.clone().dismissed());
-        metrics
-            .connections
-            .with_label_values(&[patience.port])
-            .inc();
         Self {
             socket,
             activity,
@@ -193,7 +200,7 @@ impl Stream {
                     .with_label_values(&labels)
                     .inc();
             })?;
-        self.activity = Arc::new(Activity::new(place, client));
+        self.activity = Arc::new(Activity::new(place, client, self.activity.open.clone()));
         self.dismissed = Box::pin(self.activity.clone().dismissed());
         Ok(())
     }
@@ -292,15 +299,6 @@ impl Stream {
             context
         ));
         Poll::Ready(Err(self.close("not_reading")))
-    }
-}
-
-impl Drop for Stream {
-    fn drop(&mut self) {
-        self.metrics
-            .connections
-            .with_label_values(&[self.patience.port])
-            .dec();
     }
 }
 

@@ -47,9 +47,9 @@ pub fn track_info(track: &Track) -> proto::TrackInfo {
         encryption: track.encryption as i32,
         stream: track.stream.clone(),
         version: None,
-        audio_features: track.audio_features.clone(),
+        audio_features: features_if(track, Kind::Audio),
+        packet_trailer_features: features_if(track, Kind::Video),
         backup_codec_policy: track.backup_codec_policy,
-        packet_trailer_features: Vec::new(),
     }
 }
 
@@ -128,7 +128,14 @@ pub fn track_of(
             _ => Encryption::None,
         },
         stream,
-        audio_features: features.iter().copied().take(16).collect(),
+        features: match kind {
+            Kind::Audio => features,
+            Kind::Video => &request.packet_trailer_features,
+        }
+        .iter()
+        .copied()
+        .take(16)
+        .collect(),
         backup_codec_policy: request.backup_codec_policy,
         codecs,
         announced: false,
@@ -295,6 +302,14 @@ fn default_rid(quality: Quality) -> &'static str {
         Quality::Low => "q",
         Quality::Medium => "h",
         Quality::High | Quality::Off => "f",
+    }
+}
+
+fn features_if(track: &Track, kind: Kind) -> Vec<i32> {
+    if track.kind == kind {
+        track.features.clone()
+    } else {
+        Vec::new()
     }
 }
 

@@ -48,7 +48,7 @@ pub struct Cache {
 
 impl Cache {
     /// How long a message is kept for joiners. When it falls, messages sent while somebody joins get lost.
-    pub const JOIN_AGE_MAX: Duration = Duration::from_secs(2);
+    pub const JOIN_AGE_MAX: Duration = Duration::from_secs(10);
     /// How long messages are kept for those who move to another node.
     pub const MOVE_AGE_MAX: Duration = Duration::from_secs(20);
 
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn joiners_get_the_last_two_seconds_in_order() {
+    fn joiners_get_the_last_ten_seconds_in_order() {
         let start = crate::session::testing::start();
         let mut cache = Cache::for_joins();
         cache.push(sent(start, &message(1, 10)));

@@ -18,6 +18,10 @@ pub mod content {
     pub const TRANSCRIPTION: u32 = 7;
     /// `MetricsBatch`: only for those who may see metrics.
     pub const METRICS: u32 = 8;
+    /// A call of a method.
+    pub const RPC_REQUEST: u32 = 10;
+    /// Its result.
+    pub const RPC_RESPONSE: u32 = 12;
     /// `DataStream.Header`.
     pub const STREAM_HEADER: u32 = 13;
     /// `DataStream.Chunk`.

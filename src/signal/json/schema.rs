@@ -199,6 +199,7 @@ describe! {
         one(4, "node_id", Text),
         one(5, "metadata", Text),
         one(15, "tags", Texts),
+        many(14, "agents", message::<proto::RoomAgentDispatch>()),
         one(7, "min_playout_delay", Uint32),
         one(8, "max_playout_delay", Uint32),
         one(9, "sync_streams", Bool),
@@ -253,5 +254,81 @@ describe! {
         one(8, "max_playout_delay", Uint32),
         one(9, "sync_streams", Bool),
         one(12, "tags", Texts),
+        many(10, "agents", message::<proto::RoomAgentDispatch>()),
+    ]
+}
+
+describe! {
+    MoveParticipantRequest: [
+        one(1, "room", Text),
+        one(2, "identity", Text),
+        one(3, "destination_room", Text),
+    ]
+    MoveParticipantResponse: []
+    PerformRpcRequest: [
+        one(1, "room", Text),
+        one(2, "destination_identity", Text),
+        one(3, "method", Text),
+        one(4, "payload", Text),
+        one(5, "response_timeout_ms", Uint32),
+    ]
+    PerformRpcResponse: [one(1, "payload", Text)]
+    RoomAgentDispatch: [
+        one(1, "agent_name", Text),
+        one(2, "metadata", Text),
+        one(3, "restart_policy", names!(proto::JobRestartPolicy)),
+        one(4, "deployment", Text),
+        one(5, "attributes", Texts),
+    ]
+    CreateAgentDispatchRequest: [
+        one(1, "agent_name", Text),
+        one(2, "room", Text),
+        one(3, "metadata", Text),
+        one(4, "restart_policy", names!(proto::JobRestartPolicy)),
+        one(5, "deployment", Text),
+        one(6, "attributes", Texts),
+    ]
+    DeleteAgentDispatchRequest: [one(1, "dispatch_id", Text), one(2, "room", Text)]
+    ListAgentDispatchRequest: [one(1, "dispatch_id", Text), one(2, "room", Text)]
+    ListAgentDispatchResponse: [many(1, "agent_dispatches", message::<proto::AgentDispatch>())]
+    AgentDispatch: [
+        one(1, "id", Text),
+        one(2, "agent_name", Text),
+        one(3, "room", Text),
+        one(4, "metadata", Text),
+        one(5, "state", message::<proto::AgentDispatchState>()),
+        one(6, "restart_policy", names!(proto::JobRestartPolicy)),
+        one(7, "deployment", Text),
+        one(8, "attributes", Texts),
+    ]
+    AgentDispatchState: [
+        many(1, "jobs", message::<proto::Job>()),
+        one(2, "created_at", Int64),
+        one(3, "deleted_at", Int64),
+    ]
+    Job: [
+        one(1, "id", Text),
+        one(9, "dispatch_id", Text),
+        one(2, "type", names!(proto::JobType)),
+        one(3, "room", message::<proto::Room>()),
+        optional(4, "participant", message::<proto::ParticipantInfo>()),
+        one(5, "namespace", Text),
+        one(6, "metadata", Text),
+        one(7, "agent_name", Text),
+        one(8, "state", message::<proto::JobState>()),
+        one(10, "enable_recording", Bool),
+        one(11, "deployment", Text),
+        one(12, "attributes", Texts),
+        one(13, "enable_redaction", Bool),
+    ]
+    JobState: [
+        one(1, "status", names!(proto::JobStatus)),
+        one(2, "error", Text),
+        one(3, "started_at", Int64),
+        one(4, "ended_at", Int64),
+        one(5, "updated_at", Int64),
+        one(6, "participant_identity", Text),
+        one(7, "worker_id", Text),
+        one(8, "agent_id", Text),
     ]
 }

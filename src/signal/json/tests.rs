@@ -362,7 +362,7 @@ fn both_spellings_and_every_form_of_a_value_are_read() {
             0,
         ),
         (
-            json!({"name": "r", "novelty": {"a": [null]}, "agents": [{"novelty": {}}]}),
+            json!({"name": "r", "novelty": {"a": [null]}, "egress": {"novelty": {}}}),
             0,
         ),
     ] {

@@ -31,8 +31,8 @@ pub enum Code {
     FailedPrecondition,
     /// Changed by somebody else meanwhile.
     Aborted,
-    /// Not something we do.
-    Unimplemented,
+    /// A participant did not answer in time.
+    DeadlineExceeded,
     /// No quorum, no leader: later perhaps.
     Unavailable,
     /// Our fault.
@@ -50,7 +50,7 @@ impl Code {
             Self::AlreadyExists | Self::Aborted => 409,
             Self::ResourceExhausted => 429,
             Self::FailedPrecondition => 412,
-            Self::Unimplemented => 501,
+            Self::DeadlineExceeded => 408,
             Self::Unavailable => 503,
             Self::Internal => 500,
         }
@@ -97,7 +97,9 @@ impl ApiError {
         self
     }
 
-    pub(super) fn rejected(rejection: &Rejection) -> Self {
+    /// The error for a refusal of the log.
+    #[must_use]
+    pub fn rejected(rejection: &Rejection) -> Self {
         Self::new(code(rejection), rejection.to_string())
     }
 
@@ -140,8 +142,9 @@ fn code(rejection: &Rejection) -> Code {
         Rejection::RoomNotFound
         | Rejection::ParticipantNotFound
         | Rejection::TrackNotFound
+        | Rejection::DispatchNotFound
         | Rejection::NodeNotFound => Code::NotFound,
-        Rejection::TrackExists => Code::AlreadyExists,
+        Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
         Rejection::RoomFull | Rejection::LimitExceeded(_) => Code::ResourceExhausted,
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::Unauthenticated,
         _ => Code::Aborted,

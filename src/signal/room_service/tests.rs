@@ -68,6 +68,7 @@ fn run(
         }
         Call::Read(query) => query.run(&world.state)?,
         Call::Send(send) => send.finish(),
+        other => panic!("{other:?} needs a node"),
     };
     Ok(serde_json::from_slice(&bytes).expect("JSON"))
 }
@@ -228,7 +229,7 @@ fn the_list_of_methods_is_what_is_answered() {
 fn what_cannot_be_done_is_said_so() {
     for (method, body, code) in [
         ("Nothing", json!({}), Code::BadRoute),
-        ("MoveParticipant", json!({}), Code::Unimplemented),
+        ("MoveParticipant", json!({}), Code::Unauthenticated),
         ("CreateRoom", json!([]), Code::Malformed),
         ("CreateRoom", json!({}), Code::InvalidArgument),
         ("CreateRoom", json!({"name": null}), Code::InvalidArgument),

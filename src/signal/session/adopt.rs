@@ -68,6 +68,10 @@ pub fn may_adopt(
     participant: &Participant,
 ) -> bool {
     claims.identity() == participant.identity.as_str()
+        && !participant.is_forwarded()
+        && !participant
+            .presence
+            .is_copy_before(claims.rejoins.unwrap_or(0))
         && !rejoin::is_replaced(claims, participant)
         && claims.joinable_room(Some(room)).is_ok()
         && reconnect
@@ -446,7 +450,26 @@ fn restore(state: Option<&proto::SyncState>, single: bool, sequence: u32) -> Res
 
 fn channels(state: &proto::SyncState) -> Vec<(Target, Channel, u16)> {
     let said = state.data_channels.iter().take(CHANNELS_MAX);
-    said.filter_map(channel).collect()
+    let mut all: Vec<_> = said.filter_map(channel).collect();
+    for target in [Target::Publisher, Target::Subscriber] {
+        let id = |channel| {
+            all.iter()
+                .find(|one| (one.0, one.1) == (target, channel))
+                .map(|one| one.2)
+        };
+        // The native SDKs do not list `_data_track`. It is opened right after the other two.
+        if let [Some(one), Some(other), None] =
+            [Channel::Reliable, Channel::Lossy, Channel::DataTrack].map(id)
+            && let step @ 1..=2 = one.abs_diff(other)
+        {
+            all.extend(
+                one.max(other)
+                    .checked_add(step)
+                    .map(|id| (target, Channel::DataTrack, id)),
+            );
+        }
+    }
+    all
 }
 
 fn channel(info: &proto::DataChannelInfo) -> Option<(Target, Channel, u16)> {

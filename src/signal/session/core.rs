@@ -218,6 +218,7 @@ impl Core {
             CommitError::Rejected(Rejection::TrackNotFound | Rejection::ParticipantNotFound) => {
                 Reason::NotFound
             }
+            CommitError::Rejected(Rejection::TrackExists) => Reason::DuplicateName,
             CommitError::Rejected(_) | CommitError::Unavailable(_) => Reason::UnclassifiedError,
         };
         self.respond(request_id, reason, error.to_string(), request);

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_model::id::{Identity, ParticipantSid};
+use livekit_protocol as proto;
+use prost::Message as _;
 
 use super::core::Core;
 use super::live::Live;
@@ -54,7 +56,7 @@ impl Channels {
     fn queue(&mut self, channel: Channel) -> &mut Queue {
         let [reliable, lossy, data_track] = &mut self.queues;
         match channel {
-            Channel::Reliable => reliable,
+            Channel::Reliable | Channel::Custom => reliable,
             Channel::Lossy => lossy,
             Channel::DataTrack => data_track,
         }
@@ -86,14 +88,20 @@ impl Channels {
 impl Live {
     /// The client sends something.
     pub(super) fn handle_data(&mut self, core: &mut Core, channel: Channel, payload: &[u8]) {
-        // Frames of data tracks are not packets, and no data track has been published.
-        if channel == Channel::DataTrack || !self.me.permission.can_publish_data {
+        if !self.me.permission.can_publish_data {
             core.discards.refused_data += 1;
             return;
         }
         if payload.len() > core.config.limits.data_message_bytes_max {
             core.discards.malformed_data += 1;
             return;
+        }
+        match channel {
+            Channel::DataTrack => return self.send_track_packet(core, payload),
+            Channel::Custom => {
+                return self.handle_data(core, Channel::Reliable, &user_packet(payload));
+            }
+            Channel::Reliable | Channel::Lossy => {}
         }
         let Ok(seen) = inspect(payload) else {
             core.discards.malformed_data += 1;
@@ -205,7 +213,11 @@ impl Live {
         if message.content == content::METRICS && !self.me.permission.can_subscribe_metrics {
             return;
         }
-        if message.sequence == 0 {
+        if message.channel == Channel::DataTrack {
+            if let Some(packet) = self.track_packet_for_client(message) {
+                self.send_data(core, Channel::DataTrack, packet.into());
+            }
+        } else if message.sequence == 0 {
             self.deliver_data(core, message);
         } else if !self.waits_for_older(core, message) {
             self.deliver_data(core, message);
@@ -297,4 +309,17 @@ impl Live {
             *last = sequence.max(*last);
         }
     }
+}
+
+/// Bytes from a channel of the application's own reach the room as a user packet, as with LiveKit.
+fn user_packet(payload: &[u8]) -> Vec<u8> {
+    let user = proto::UserPacket {
+        payload: payload.to_vec(),
+        ..proto::UserPacket::default()
+    };
+    proto::DataPacket {
+        value: Some(proto::data_packet::Value::User(user)),
+        ..proto::DataPacket::default()
+    }
+    .encode_to_vec()
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::command::{Command, CreateRoom, Join, Outcome, Rejection, Reply};
 use flotilla_model::event::RoomEvent;
-use flotilla_model::id::RoomName;
+use flotilla_model::extension::ExtensionChange;
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use livekit_protocol as proto;
@@ -18,12 +18,13 @@ use proto::signal_response::Message;
 use super::core::{Core, Flow};
 use super::live::Live;
 use super::proposals::Purpose;
-use super::{CommitError, Input, Output};
+use super::{CommitError, Input, Output, data_tracks};
 use crate::config::PROTOCOL;
 use crate::connect::{HttpError, JoinParameters};
 use crate::convert;
 use crate::data::DataOut;
 use crate::media;
+use crate::room_config::RoomTemplate;
 
 /// A join on its way through the log.
 #[derive(Debug)]
@@ -72,11 +73,17 @@ impl Pending {
             client,
             home: core.config.node,
         };
+        // An unknown preset was refused with the upgrade request.
+        let mut template = RoomTemplate::of_token(claims, &core.config).unwrap_or_default();
+        template.setup.is_repeated = claims.rejoins.is_some() && !template.setup.agents.is_empty();
         let join = Join {
-            create: create_room(core),
+            create: create_room(core, &template),
             ..join
         };
-        core.propose(command(Box::new(join)), Purpose::Join);
+        core.propose(
+            command(Box::new(join)).with_setup(template.setup),
+            Purpose::Join,
+        );
         Self {
             parameters,
             newest: None,
@@ -217,24 +224,14 @@ fn joined(result: Result<Reply, CommitError>) -> Result<(Arc<Room>, Arc<Particip
 }
 
 /// The room to create, if rooms come into being by joins.
-fn create_room(core: &mut Core) -> Option<CreateRoom> {
+fn create_room(core: &mut Core, template: &RoomTemplate) -> Option<CreateRoom> {
     let may_create = core
         .claims
         .video
         .as_ref()
         .is_some_and(|video| video.room_create);
-    if !core.config.auto_create && !may_create {
-        return None;
-    }
-    let sid = core.ids.room();
-    let config = core.claims.room_config.as_ref().map(|claim| claim.known());
-    let request = convert::create_room_request(config);
-    Some(CreateRoom {
-        name: RoomName(core.room.0.clone()),
-        sid,
-        options: convert::room_options(&request).or(&core.config.room_defaults),
-        metadata: request.metadata,
-    })
+    (core.config.auto_create || may_create)
+        .then(|| template.room(core.room.clone(), &core.config, &mut core.ids))
 }
 
 impl Live {
@@ -277,6 +274,9 @@ impl Live {
             self.add_track(core, request);
         }
         self.subscribe_to_all(core);
+        if parameters.auto_subscribe_data {
+            data_tracks::propose(core, ExtensionChange::WantAllData, Purpose::DataTrack(None));
+        }
         if let Some(offer) = parameters.publisher_offer {
             if self.me.client.sdk == proto::client_info::Sdk::Go as i32 {
                 self.offers.hold(core.now, GO_JOINS);

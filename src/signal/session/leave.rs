@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_model::agent::JOB_ATTRIBUTE;
 use flotilla_model::command::Command;
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::Epoch;
@@ -15,6 +16,8 @@ use super::live::Live;
 use super::proposals::Purpose;
 use super::{Input, Output, Phase, Session};
 use crate::connect::HttpError;
+use crate::convert;
+use crate::token::{self, Claims};
 
 /// So long a client is left alone after a resume. SDKs consider one under way until the media has been up
 /// for some time, two to four seconds, and take a connection that closes before that for its failure:
@@ -98,6 +101,7 @@ pub(super) fn dismiss(core: &mut Core, reason: LeaveReason) -> Flow {
         | LeaveReason::StateMismatch
         | LeaveReason::SignalClose
         | LeaveReason::ConnectionTimeout
+        | LeaveReason::Migration
         | LeaveReason::MediaFailure => Action::Reconnect,
     };
     send_leave(core, reason as i32, action);
@@ -188,6 +192,51 @@ impl Session {
 }
 
 impl Live {
+    /// Sends the client to the room that an administrator has moved it to. It gets a token for that room and
+    /// joins anew, because the room may be on another shard. SDKs then publish their tracks again.
+    pub(super) fn follow_move(&self, core: &mut Core) -> Flow {
+        let Some(((name, sid), (key, secret))) = self
+            .me
+            .extension
+            .moves_to
+            .as_deref()
+            .zip(core.config.keys.first())
+        else {
+            return Flow::Stay;
+        };
+        let Claims { nbf, iat, exp, .. } =
+            Claims::valid_for(core.wall(core.now), core.config.refresh_lifetime.as_secs());
+        // What was meant for the former room stays behind.
+        let mut claims = Claims {
+            nbf,
+            iat,
+            exp,
+            room_config: None,
+            room_preset: String::new(),
+            rejoins: Some(0),
+            ..core.claims.clone()
+        };
+        claims.attributes.remove(JOB_ATTRIBUTE);
+        let video = claims.video.get_or_insert_default();
+        (video.room, video.room_admin) = (name.to_string(), false);
+        let token = token::create(claims, key, secret).unwrap_or_default();
+        // SDKs on the Rust core reconnect with this token, not with the one in `room_moved`.
+        core.reply(Message::RefreshToken(token.clone()));
+        core.reply(Message::RoomMoved(proto::RoomMovedResponse {
+            room: Some(proto::Room {
+                name: name.to_string(),
+                sid: sid.to_string(),
+                ..proto::Room::default()
+            }),
+            token,
+            participant: Some(convert::participant_info(&self.me)),
+            other_participants: Vec::new(),
+        }));
+        send_leave(core, LeaveReason::Migration as i32, Action::Reconnect);
+        core.leave_signal();
+        Flow::Leave(LeaveReason::Migration)
+    }
+
     /// Media goes on meanwhile. A client that does not come back anywhere leaves as others do. One that
     /// has just resumed is asked a little later.
     pub(super) fn drain(&mut self, core: &mut Core, now: Instant) {

@@ -14,6 +14,7 @@ use livekit_protocol::SubscriptionError;
 
 use super::core::{Core, Flow};
 use super::data::Channels;
+use super::data_tracks::DataTracks;
 use super::early::Early;
 use super::offers::Offers;
 use super::proposals::Purpose;
@@ -42,6 +43,7 @@ pub(super) struct Live {
     pub(super) offers: Offers,
     /// Data messages both ways.
     pub(super) channels: Channels,
+    pub(super) data_tracks: DataTracks,
     /// The proposal to become active has been made.
     pub(super) activating: bool,
     /// When its token is renewed.
@@ -79,6 +81,7 @@ impl Live {
             subscribed: Subscribed::new(me.client.adaptive_stream),
             offers: Offers::new(&core.config.limits),
             channels: Channels::new(core.config.limits.data_queue_bytes_max),
+            data_tracks: DataTracks::of(&me),
             activating: false,
             refresh_at: now + core.config.refresh_interval,
             resume_by: None,
@@ -412,7 +415,15 @@ impl Live {
                     tracing::debug!(room = %core.room, participant = %core.sid, %error, "track not updated");
                 }
             }
-            Purpose::Subscriptions | Purpose::SubscriptionPermission => {
+            Purpose::DataTrack(Some(request)) => {
+                if let Err(error) = result {
+                    core.respond_failed(0, &error, Some(*request));
+                }
+            }
+            Purpose::DataTrack(None)
+            | Purpose::DataSubscriptions
+            | Purpose::Subscriptions
+            | Purpose::SubscriptionPermission => {
                 if let Err(error) = result {
                     tracing::info!(room = %core.room, participant = %core.sid, %error, "subscriptions not updated");
                 }

@@ -35,6 +35,9 @@ pub(super) enum Purpose {
     Unpublish(TrackSid),
     Mute(TrackSid),
     Subscriptions,
+    DataSubscriptions,
+    /// With the request to answer if it fails.
+    DataTrack(Option<Box<proto::request_response::Request>>),
     SubscriptionPermission,
     Metadata(proto::UpdateParticipantMetadata),
     AudioTrack(proto::UpdateLocalAudioTrack),
@@ -55,12 +58,15 @@ impl Purpose {
             | Self::Unpublish(_)
             | Self::Mute(_)
             | Self::Subscriptions
+            | Self::DataSubscriptions
+            | Self::DataTrack(None)
             | Self::SubscriptionPermission => true,
             Self::Join
             | Self::Publish { .. }
             | Self::Metadata(_)
             | Self::AudioTrack(_)
             | Self::VideoTrack(_)
+            | Self::DataTrack(Some(_))
             | Self::StoreDataBlob(..)
             | Self::GetDataBlob(..) => false,
         }
@@ -172,6 +178,10 @@ impl Proposals {
     pub(super) fn has(&self, purpose: &Purpose) -> bool {
         let mut all = self.waiting.iter().chain(&self.flying);
         all.any(|proposal| proposal.purpose == *purpose)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.flying.is_none()
     }
 
     /// Drops what waits; what is under way stays.

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use flotilla_model::agent::JOB_ATTRIBUTE;
 use flotilla_model::limit::REJOINS_MAX;
 use flotilla_model::participant::Participant;
 use flotilla_model::track::Track;
@@ -21,6 +22,8 @@ pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
     participant.presence.rejoins < REJOINS_MAX
         // A new client does not know of the former one's restriction, and would never lift it.
         && participant.subscription_permission.all_participants
+        && !participant.is_forwarded()
+        && claims.attributes.get(JOB_ATTRIBUTE) == participant.attributes.get(JOB_ATTRIBUTE)
         && claims.kind_number() == participant.kind
         && claims.permission().hidden == participant.permission.hidden
 }

@@ -16,7 +16,7 @@ use proto::signal_response::Message;
 use super::core::{Core, Flow};
 use super::live::Live;
 use super::proposals::Purpose;
-use super::{CommitError, blobs, leave};
+use super::{CommitError, blobs, data_tracks, leave};
 use crate::convert;
 
 /// Longest simulated speech.
@@ -61,7 +61,13 @@ impl Live {
             Some(Asked::UpdateLayers(request)) => self.handle_layers(core, request),
             Some(Asked::StoreDataBlobRequest(request)) => blobs::handle_store(core, request),
             Some(Asked::GetDataBlobRequest(request)) => blobs::handle_get(core, request),
-            Some(other) => refuse_unsupported(core, other),
+            Some(Asked::PublishDataTrackRequest(request)) => self.publish_data_track(core, request),
+            Some(Asked::UnpublishDataTrackRequest(request)) => {
+                data_tracks::unpublish(core, request)
+            }
+            Some(Asked::UpdateDataSubscription(request)) => {
+                self.update_data_subscription(core, &request)
+            }
             None => core.discards.unknown_requests += 1,
         }
         Flow::Stay
@@ -142,7 +148,7 @@ impl Live {
         let has = |feature: proto::AudioTrackFeature| request.features.contains(&(feature as i32));
         track.stereo = has(proto::AudioTrackFeature::TfStereo);
         track.disable_dtx = has(proto::AudioTrackFeature::TfNoDtx);
-        track.audio_features = request.features.iter().copied().take(16).collect();
+        track.features = request.features.iter().copied().take(16).collect();
         self.propose_track(core, &sid, Purpose::AudioTrack(request));
     }
 
@@ -242,17 +248,6 @@ impl Live {
             Some(_) | None => Flow::Stay,
         }
     }
-}
-
-fn refuse_unsupported(core: &mut Core, asked: Asked) {
-    let request = match asked {
-        Asked::PublishDataTrackRequest(request) => Request::PublishDataTrack(request),
-        Asked::UnpublishDataTrackRequest(request) => Request::UnpublishDataTrack(request),
-        // Clients send it on their own; without data tracks there is nothing to do.
-        _ => return,
-    };
-    let text = "not supported by this server";
-    core.respond(0, Reason::UnsupportedType, text, Some(request));
 }
 
 pub(super) fn answer_metadata(

@@ -56,7 +56,10 @@ impl Session {
             // One whose media never came up has hardly been here.
             let wait = match live.me.state {
                 _ if live.media_closed => GONE_AFTER,
-                ParticipantState::Active => config.resume_timeout,
+                // A job runs again only after its agent has left. Agents resume at once, or join anew.
+                ParticipantState::Active if live.me.extension.job.is_none() => {
+                    config.resume_timeout
+                }
                 _ => config.media_failed_timeout,
             };
             live.wait_for_resume(now + wait);
@@ -138,6 +141,7 @@ impl Live {
         if let Some(subscription) = &state.subscription {
             self.handle_synced_subscription(core, subscription);
         }
+        self.sync_data_tracks(core, state);
         self.disable_tracks(core, &state.track_sids_disabled);
         for received in state
             .datachannel_receive_states

@@ -1,10 +1,14 @@
 //! The grants inside a token, with LiveKit's JSON names, and its texts for kinds and sources.
 
+use std::collections::BTreeSet;
+
 use flotilla_model::track::Source;
+use flotilla_model::webhook::Webhook;
 use livekit_protocol::RoomConfiguration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::json;
+use crate::webhook::WebhookConfig;
 
 fn is_false(value: &bool) -> bool {
     !value
@@ -120,6 +124,8 @@ pub struct ObservabilityGrant {
 pub struct RoomConfigClaim {
     given: serde_json::Value,
     known: RoomConfiguration,
+    /// Its list `webhooks`, which LiveKit's `RoomConfiguration` does not have.
+    pub webhooks: BTreeSet<Webhook>,
 }
 
 impl RoomConfigClaim {
@@ -140,7 +146,18 @@ impl<'de> Deserialize<'de> for RoomConfigClaim {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let given = serde_json::Value::deserialize(deserializer)?;
         let known = json::from_value(&given).map_err(serde::de::Error::custom)?;
-        Ok(Self { given, known })
+        let listed: Option<Vec<WebhookConfig>> =
+            Deserialize::deserialize(&given["webhooks"]).map_err(serde::de::Error::custom)?;
+        let webhooks: Result<_, _> = listed
+            .into_iter()
+            .flatten()
+            .map(Webhook::try_from)
+            .collect();
+        Ok(Self {
+            given,
+            known,
+            webhooks: webhooks.map_err(serde::de::Error::custom)?,
+        })
     }
 }
 

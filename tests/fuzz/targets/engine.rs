@@ -107,6 +107,7 @@ impl World {
                 role: *draw.pick(&[PeerRole::Single, PeerRole::Subscriber, PeerRole::Publisher]),
                 negotiated_channels: draw.flag(),
                 quirks: Quirks {
+                    no_packet_trailer: true,
                     no_red: draw.flag(),
                     no_h264: draw.flag(),
                     forgets_codecs: draw.flag(),

@@ -40,11 +40,21 @@ const events = {
 };
 let session = null;
 
+const readers = new Map();
+
+/** The frames of a stream, until another stream has its name. Streams of tracks that are gone would pile up. */
+async function* frames(name, stream) {
+  const reader = stream.getReader();
+  readers.get(name)?.cancel().catch(() => {});
+  readers.set(name, reader);
+  for (let next = await reader.read(); !next.done; next = await reader.read()) yield next.value;
+}
+
 async function listen(track, sender) {
   const code = new Code();
   // Sound comes out of the jitter buffer at a steady pace, so long frames cost no precision.
   const options = { sampleRate: RATE, numChannels: 1, frameSizeMs: 100 };
-  for await (const frame of new AudioStream(track, options)) {
+  for await (const frame of frames(`audio ${sender}`, new AudioStream(track, options))) {
     const at = now();
     const samples = Float32Array.from(frame.data, (sample) => sample / 32768);
     reporter.stamps('audio', sender, code.moves(samples, at));
@@ -53,7 +63,7 @@ async function listen(track, sender) {
 
 async function watch(track, sender) {
   let last = null;
-  for await (const { frame } of new VideoStream(track)) {
+  for await (const { frame } of frames(`video ${sender}`, new VideoStream(track))) {
     const i420 = frame.type === VideoBufferType.I420 ? frame : frame.convert(VideoBufferType.I420);
     const count = readCounter(i420.data, i420.width, i420.height);
     if (count !== null && count !== last) reporter.stamps('video', sender, [reporter.now()]);

@@ -7,7 +7,7 @@ import { createServer } from 'node:http';
 import { after, before, test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 
-import { AccessToken } from 'livekit-server-sdk';
+import { AccessToken, RoomServiceClient } from 'livekit-server-sdk';
 
 import { launch, until } from './chromium.mjs';
 
@@ -151,6 +151,38 @@ for (const single of [true, false]) {
     assert.equal(await subscriber.evaluate(() => window.call.failed.length), 1, 'it is told once');
     await publisher.close();
     await subscriber.close();
+  });
+
+  test(`a data track crosses nodes, and a moved page publishes in its new room, ${mode}`, { timeout: 90_000 }, async () => {
+    const [from, to] = [`from-${Date.now()}`, `to-${Date.now()}`];
+    const mover = await join(nodes[0], from, 'mover', { single });
+    const host = await join(nodes[1], to, 'host', { single });
+    await publishPicture(mover, 'one', 'camera', 'vp8');
+    await mover.evaluate(() => {
+      const { call } = window;
+      call.room.on(call.sdk.RoomEvent.DataTrackPublished, async (track) => {
+        for await (const frame of track.subscribe()) call.frame = [track.info.name, ...frame.payload];
+      });
+    });
+    await host.evaluate(async () => {
+      const track = await window.call.room.localParticipant.publishDataTrack({ name: 'pose' });
+      setInterval(() => track.tryPush({ payload: Uint8Array.of(1, 2, 3) }), 50);
+    });
+    await new RoomServiceClient(nodes[2].url.replace('ws', 'http'), 'devkey', 'secret').moveParticipant(from, 'mover', to);
+    await received(host, 'one');
+    assert.deepEqual(await until(mover, () => window.call.frame, null, 20, 'a frame arrives'), ['pose', 1, 2, 3]);
+    assert.equal(await mover.evaluate(() => window.call.room.name), to);
+    await host.evaluate(() => {
+      const { call } = window;
+      call.room.on(call.sdk.RoomEvent.DataReceived, (bytes) => (call.text = new TextDecoder().decode(bytes)));
+    });
+    await mover.evaluate(() => {
+      const channel = window.call.room.engine.pcManager.createPublisherDataChannel('own-label', {});
+      channel.onopen = () => channel.send('raw');
+    });
+    assert.equal(await until(host, () => window.call.text, null, 20, 'a message of a custom channel'), 'raw');
+    await mover.close();
+    await host.close();
   });
 
   test(`music arrives in stereo beside speech, ${mode}`, { timeout: 90_000 }, async () => {

@@ -195,7 +195,11 @@ class Agent:
 
     def subscribed(self, track, _publication, participant):
         follow = self.listen if track.kind == rtc.TrackKind.KIND_AUDIO else self.watch
-        self.tasks.append(asyncio.create_task(follow(track, participant.identity)))
+        # The SDK never ends the stream of a track that is gone, and every open stream costs time at each frame.
+        name = f"{participant.identity} {track.kind}"
+        for former in [task for task in self.tasks if task.get_name() == name]:
+            former.cancel()
+        self.tasks.append(asyncio.create_task(follow(track, participant.identity), name=name))
 
     async def listen(self, track, identity):
         code = Code()

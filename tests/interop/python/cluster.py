@@ -135,6 +135,17 @@ class Cluster:
         self.folder = pathlib.Path(tempfile.mkdtemp(prefix="flotilla-interop-"))
         self.nodes = [Node(number + 1, self.folder) for number in range(nodes)]
 
+    @classmethod
+    @contextlib.contextmanager
+    def running(cls, **options):
+        cluster = cls(**options)
+        try:
+            cluster.start()
+            yield cluster
+        finally:
+            cluster.stop()
+        cluster.check_logs()
+
     def node(self, number):
         return self.nodes[number - 1]
 

@@ -15,11 +15,8 @@ _rooms = itertools.count(1)
 
 @pytest.fixture(scope="session")
 def cluster():
-    running = Cluster(nodes=3)
-    running.start()
-    yield running
-    running.stop()
-    running.check_logs()
+    with Cluster.running() as running:
+        yield running
 
 
 @pytest.fixture

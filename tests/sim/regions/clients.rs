@@ -32,6 +32,8 @@ pub(super) struct Session {
     pub(super) term_max: u64,
     /// Its region went on from an old copy, under a term that is not the highest.
     pub(super) is_outdated: bool,
+    /// As in the client's token. A region refuses a resume on an imported record with fewer.
+    rejoins: u8,
 }
 
 impl Client {
@@ -137,6 +139,7 @@ impl Planet {
             came_from: None,
             term_max: 0,
             is_outdated: false,
+            rejoins: 0,
         });
     }
 
@@ -165,18 +168,18 @@ impl Planet {
         };
         let rejoins = !self.regions[session.region].is_up() && self.rng.per_mille(500);
         let site = &mut self.regions[at].site;
-        let is_taken = site
-            .participant(room, identity)
-            .is_some_and(|present| present.sid == sid)
-            && if rejoins {
-                site.apply(Command::Rejoin(join)).result.is_ok()
-            } else {
-                site.resume(room, identity, join.home)
-            };
+        let is_taken = site.participant(room, identity).is_some_and(|present| {
+            present.sid == sid && (rejoins || !present.presence.is_copy_before(session.rejoins))
+        }) && if rejoins {
+            site.apply(Command::Rejoin(join)).result.is_ok()
+        } else {
+            site.resume(room, identity, join.home)
+        };
         let Some(present) = site.participant(room, identity).filter(|_| is_taken) else {
             return self.end_session(index);
         };
         let term = present.epoch.term();
+        session.rejoins = present.presence.rejoins;
         if present.needs_activation() {
             site.done(Command::Activate {
                 room: (*room).into(),

@@ -3,6 +3,13 @@
 use sim::regions::{RegionBug, run, run_seeds};
 
 #[test]
+fn a_resume_on_an_outdated_copy_leaves_no_ghost() {
+    for seed in [362, 501] {
+        assert_eq!(run_seeds(seed..seed + 1, 1).1, []);
+    }
+}
+
+#[test]
 fn regions_keep_their_invariants() {
     let (coverage, failed) = run_seeds(0..30, 2);
     assert_eq!(failed, []);

@@ -23,6 +23,7 @@ impl Call {
                 self.kinds.subscriber()
             };
             let order = Command::GoOn {
+                quirks: Default::default(),
                 peer: PeerId(client as u64),
                 role,
                 negotiated_channels: false,

@@ -31,6 +31,7 @@ impl Call {
                 self.kinds.subscriber()
             };
             let order = Command::GoOn {
+                quirks: Default::default(),
                 peer: peer(client),
                 role,
                 negotiated_channels: false,

@@ -161,7 +161,7 @@ impl Call {
     }
 
     fn channels_opened(&self, client: usize) -> usize {
-        let open = |event: &Event| matches!(event, Event::ChannelOpen { peer, .. } if peer.0 == client as u64);
+        let open = |event: &Event| matches!(event, Event::ChannelOpen { peer, channel: Channel::Lossy | Channel::Reliable, .. } if peer.0 == client as u64);
         self.world.happened(open)
     }
 

@@ -36,6 +36,7 @@ impl Bench {
     fn new(rtx_pt: Option<u8>) -> Self {
         let now = crate::test_epoch();
         let section = SendSection {
+            strips_trailer: false,
             mid: "0".to_owned(),
             track: "TR_a".into(),
             kind: Kind::Video,

@@ -17,6 +17,7 @@ pub(super) const fn label(channel: Channel) -> &'static str {
         Channel::Reliable => "_reliable",
         Channel::Lossy => "_lossy",
         Channel::DataTrack => "_data_track",
+        Channel::Custom => "",
     }
 }
 

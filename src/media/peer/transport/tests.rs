@@ -258,7 +258,7 @@ fn a_transport_moves_to_its_thread_and_a_certificate_is_shared() {
 #[test]
 fn connects_and_echoes_data() {
     let mut call = Call::connected(ChannelPlan::Server);
-    assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 2));
+    assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     assert_eq!(call.connections(), 1);
     assert_eq!(call.server.remote(), Some(address(5000)));
     for index in 0..100_u8 {
@@ -287,14 +287,14 @@ fn a_client_that_waits_is_greeted_on_its_path() {
     let mut call = Call::new(Setup::Passive, ChannelPlan::Server, 0.0, 1);
     assert_eq!(call.server.setup(), Setup::Active);
     assert!(call.server.poll_transmit().is_none(), "no path yet");
-    let done = |call: &Call| call.opened.len() == 2;
+    let done = |call: &Call| call.opened.len() == 3;
     assert!(call.run(Duration::from_secs(5), done));
     assert_eq!((call.connections(), call.failure()), (1, None));
     // The DTLS client's streams have even ids.
     let sctp = call.client.sctp.as_ref().expect("connected");
     let mut streams: Vec<_> = sctp.opened.keys().copied().collect();
     streams.sort_unstable();
-    assert_eq!(streams, [0, 2]);
+    assert_eq!(streams, [0, 2, 4]);
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn the_dtls_role_stays_over_descriptions_restarts_and_nodes() {
         (Setup::ActPass, Setup::Passive),
     ] {
         let mut call = Call::connected_with(theirs, ChannelPlan::Server);
-        assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 2));
+        assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
         for again in [Setup::ActPass, Setup::Active, Setup::Passive] {
             call.server.restart_ice(call.now, &mut call.rng);
             let again = RemoteParameters {
@@ -329,7 +329,7 @@ fn the_dtls_role_stays_over_descriptions_restarts_and_nodes() {
         call.client.next_check = call.now;
         call.client.sctp = Some(sctp::tests::Client::new(call.now));
         call.opened.clear();
-        assert!(call.run(Duration::from_secs(5), |call| call.opened.len() == 2));
+        assert!(call.run(Duration::from_secs(5), |call| call.opened.len() == 3));
         assert_eq!(call.failure(), None);
     }
 }
@@ -346,7 +346,7 @@ fn connects_under_loss() {
         let mut call = Call::new(theirs, ChannelPlan::Server, 0.2, seed);
         let start = call.now;
         // The library's first retransmission of data comes after 3 s and doubles.
-        let done = call.run(Duration::from_secs(60), |call| call.opened.len() == 2);
+        let done = call.run(Duration::from_secs(60), |call| call.opened.len() == 3);
         assert!(done, "seed {seed}");
         assert_eq!((call.connections(), call.failure()), (1, None));
         times.push(call.now - start);
@@ -373,7 +373,7 @@ fn media_keys_are_there_on_both_sides() {
 #[test]
 fn an_ice_restart_moves_without_a_handshake() {
     let mut call = Call::connected(ChannelPlan::Server);
-    assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 2));
+    assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     let before = call.client.server.clone();
     call.server.restart_ice(call.now, &mut call.rng);
     call.server
@@ -467,7 +467,7 @@ fn descriptions_that_do_not_fit_are_refused() {
 #[test]
 fn a_session_continues_on_another_node() {
     let mut call = Call::connected(ChannelPlan::Server);
-    assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 2));
+    assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
     let mut packet = [0x80, 96, 0, 9, 0, 0, 0, 1, 0, 0, 0, 77, 5, 5, 5, 5].to_vec();
     packet.resize(16 + srtp::RTP_OVERHEAD_MAX, 0);
     call.server
@@ -507,7 +507,7 @@ fn a_session_continues_on_another_node() {
     call.opened.clear();
     // A client that lost nothing keeps its DTLS; this one begins its data channels anew.
     call.client.sctp = Some(sctp::tests::Client::new(call.now));
-    assert!(call.run(Duration::from_secs(5), |call| call.opened.len() == 2));
+    assert!(call.run(Duration::from_secs(5), |call| call.opened.len() == 3));
     assert!(call.server.is_connected() && call.failure().is_none());
 }
 

@@ -20,7 +20,7 @@ pub(in crate::hub) fn to_proto(
     proto::Data {
         room: room.0.clone(),
         channel: match message.channel {
-            Channel::Reliable => 0,
+            Channel::Reliable | Channel::Custom => 0,
             Channel::Lossy => 1,
             Channel::DataTrack => 2,
         },

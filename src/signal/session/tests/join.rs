@@ -132,6 +132,7 @@ fn v1_offer_and_tracks_of_the_join_request_reach_the_engine_at_once() {
                     no_red: false,
                     no_h264: false,
                     forgets_codecs: false,
+                    no_packet_trailer: true,
                 },
             restore: None,
         },

@@ -70,6 +70,11 @@ fn the_replaced_client_cannot_resume_although_both_joined_with_one_token() {
         );
         assert_eq!(may_adopt(&token, &reconnect, "room", alice(&world)), may);
     }
+    let (token, mut copy) = (refreshed_token(&world, second), alice(&world).clone());
+    copy.presence.imported_from = Some("far".into());
+    assert!(may_adopt(&token, &reconnect, "room", &copy));
+    copy.presence.rejoins = 0;
+    assert!(!may_adopt(&token, &reconnect, "room", &copy));
 }
 
 #[test]

@@ -519,6 +519,7 @@ impl Subscriber {
         Self {
             peer: PeerId(peer),
             section: SendSection {
+                strips_trailer: false,
                 mid: "5".to_owned(),
                 track: sid.into(),
                 kind,

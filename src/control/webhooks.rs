@@ -1,0 +1,207 @@
+//! Which of a receiver's events to post next: in order within a room, several rooms at once, and later after a failure.
+//!
+//! `node::control::webhooks` feeds it the receiver's queue in the log and the outcomes of its posts.
+//! It is in the leader's memory only. A new leader begins again with what is not confirmed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotilla_model::id::RoomName;
+use flotilla_model::map::Map;
+use flotilla_model::webhook::QueuedEvent;
+
+/// Posts under way to one receiver.
+const POSTS_MAX: usize = 16;
+const PAUSE_FIRST: Duration = Duration::from_millis(250);
+/// Also the longest `Retry-After` that is obeyed.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// After this many failures in a row the receiver counts as down, and gets one post per [`PROBE_INTERVAL`].
+const DOWN_AFTER: usize = 16;
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Whether to try again after an HTTP status that is no success. A receiver that refuses the event itself
+/// would block its room. Proxies answer 401, 403 and 404 while a receiver is being repaired.
+#[must_use]
+pub const fn is_temporary(status: u16) -> bool {
+    status / 100 != 4 || matches!(status, 401 | 403..=405 | 408 | 425 | 429)
+}
+
+/// A room is ready, is waiting, or has one post under way.
+#[derive(Default)]
+pub struct Delivery {
+    events: Map<u64, Arc<QueuedEvent>>,
+    rooms: BTreeMap<RoomName, RoomQueue>,
+    /// Rooms with fewer failures go first, and then older events.
+    ready: BTreeSet<(u32, u64, RoomName)>,
+    waiting: BTreeSet<(Instant, RoomName)>,
+    posts: usize,
+    failures: usize,
+    probe_at: Option<Instant>,
+}
+
+#[derive(Default)]
+struct RoomQueue {
+    numbers: BTreeSet<u64>,
+    failures: u32,
+}
+
+impl Delivery {
+    /// Takes the receiver's queue as the log has it now.
+    pub fn handle_queue(&mut self, events: &Map<u64, Arc<QueuedEvent>>) {
+        let before = std::mem::replace(&mut self.events, events.clone());
+        // A number always names the same event.
+        for (number, old, new) in before.changes(events, |_, _| true) {
+            if let Some(new) = new {
+                let queue = self.rooms.entry(new.room.clone()).or_insert_with(|| {
+                    self.ready.insert((0, *number, new.room.clone()));
+                    RoomQueue::default()
+                });
+                queue.numbers.insert(*number);
+            } else if let Some(queue) = old.and_then(|old| self.rooms.get_mut(&old.room)) {
+                queue.numbers.remove(number);
+            }
+        }
+    }
+
+    /// An event to post, with its number.
+    pub fn poll(&mut self, now: Instant) -> Option<(u64, Arc<QueuedEvent>)> {
+        while self.waiting.first().is_some_and(|(at, _)| *at <= now) {
+            let (_, room) = self.waiting.pop_first()?;
+            self.make_ready(room);
+        }
+        self.probe_at.take_if(|at| *at <= now);
+        while self.posts < POSTS_MAX && self.probe_at.is_none() {
+            let (_, number, room) = self.ready.pop_first()?;
+            if let Some(event) = self.events.get(&number) {
+                self.posts += 1;
+                self.probe_at = (self.failures >= DOWN_AFTER).then(|| now + PROBE_INTERVAL);
+                return Some((number, Arc::clone(event)));
+            }
+            self.make_ready(room);
+        }
+        None
+    }
+
+    /// An event is delivered or given up.
+    pub fn handle_done(&mut self, room: RoomName, number: u64) {
+        (self.posts, self.failures, self.probe_at) = (self.posts - 1, 0, None);
+        let queue = self.rooms.entry(room.clone()).or_default();
+        queue.numbers.remove(&number);
+        queue.failures = 0;
+        self.make_ready(room);
+    }
+
+    /// A post has failed. `retry_after` is the receiver's wish.
+    pub fn handle_failure(&mut self, now: Instant, room: RoomName, retry_after: Duration) {
+        (self.posts, self.failures) = (self.posts - 1, self.failures + 1);
+        let queue = self.rooms.entry(room.clone()).or_default();
+        let pause = PAUSE_FIRST * (1 << queue.failures.min(16));
+        queue.failures += 1;
+        self.waiting
+            .insert((now + pause.max(retry_after).min(PAUSE_MAX), room));
+    }
+
+    /// Whether the last post has failed.
+    #[must_use]
+    pub const fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
+    /// When to poll again.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.waiting
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(self.probe_at)
+            .min()
+    }
+
+    fn make_ready(&mut self, room: RoomName) {
+        match self
+            .rooms
+            .get(&room)
+            .and_then(|queue| Some((queue.failures, *queue.numbers.first()?)))
+        {
+            Some((failures, number)) => _ = self.ready.insert((failures, number, room)),
+            None => _ = self.rooms.remove(&room),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_model::id::UnixMillis;
+    use flotilla_model::room::RoomSummary;
+    use flotilla_model::webhook::Notice;
+
+    use super::*;
+
+    /// Event `n` is of room `n % rooms`.
+    fn delivery(events: u64, rooms: u64) -> Delivery {
+        let event = |number| {
+            let room = RoomSummary {
+                name: format!("{}", number % rooms).into(),
+                sid: "RM_a".into(),
+                details: None,
+            };
+            (
+                number,
+                QueuedEvent::new(UnixMillis(0), &room, &Notice::RoomStarted),
+            )
+        };
+        let mut delivery = Delivery::default();
+        delivery.handle_queue(&(0..events).map(event).collect());
+        delivery
+    }
+
+    /// Returns the delivered events in order, the failed posts, and the seconds until nothing was left.
+    fn run(mut delivery: Delivery, accepts: impl Fn(u64, u64) -> bool) -> (Vec<u64>, usize, u64) {
+        let start = Instant::now();
+        let (mut now, mut delivered, mut failed) = (start, Vec::new(), 0);
+        loop {
+            let posts: Vec<_> = std::iter::from_fn(|| delivery.poll(now)).collect();
+            let seconds = (now - start).as_secs();
+            assert!(posts.len() <= POSTS_MAX);
+            if posts.is_empty() {
+                let Some(deadline) = delivery.deadline() else {
+                    return (delivered, failed, seconds);
+                };
+                now = deadline;
+            }
+            for (number, event) in posts.into_iter().rev() {
+                if accepts(number, seconds) {
+                    delivered.push(number);
+                    delivery.handle_done(event.room.clone(), number);
+                } else {
+                    failed += 1;
+                    delivery.handle_failure(now, event.room.clone(), Duration::ZERO);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_receiver_that_was_down_for_an_hour_gets_everything_in_order() {
+        let (mut delivered, failed, seconds) = run(delivery(1000, 100), |_, second| second >= 3600);
+        assert!(
+            failed <= 3600 + DOWN_AFTER && seconds <= 3630,
+            "{failed} {seconds}"
+        );
+        delivered.sort_by_key(|number| number % 100);
+        assert!(
+            delivered
+                .into_iter()
+                .eq((0..1000).map(|at| at % 10 * 100 + at / 10))
+        );
+    }
+
+    #[test]
+    fn a_failing_event_holds_up_only_its_room() {
+        let (delivered, failed, _) =
+            run(delivery(6, 2), |number, second| number != 0 || second >= 60);
+        assert_eq!((delivered, failed), (vec![1, 3, 5, 0, 2, 4], 8));
+    }
+}

@@ -1,0 +1,432 @@
+//! Workers and dispatches: their commands, their imports, and which rooms to schedule after an entry.
+//!
+//! [`super::job`] decides about single jobs. Every change of a dispatch goes through
+//! [`State::put_dispatch`], which keeps deadlines and assignments true.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::job::Scheduler;
+use super::{Context, State, done};
+use crate::agent::{AgentCommand, AgentRequest, Dispatch, JobUpdate, Worker};
+use crate::command::{Command, Rejection, Reply};
+use crate::deadline::Due;
+use crate::encoding::digest;
+use crate::event::{Event, RoomEvent};
+use crate::id::{DispatchId, JobId, Region, RoomName, UnixMillis, Version, WorkerId};
+use crate::limit;
+use crate::map::Map;
+use crate::participant::LeaveReason;
+use crate::region::RegionStatus;
+use crate::room::{Room, RoomSetup};
+
+/// New rooms get the automatic dispatch for this long after its last worker has gone.
+const UNNAMED_MS: u64 = 10 * 60 * 1000;
+
+impl State {
+    pub(super) fn run_agent(
+        &mut self,
+        context: &mut Context<'_>,
+        command: &AgentCommand,
+    ) -> Result<Reply, Rejection> {
+        match command {
+            AgentCommand::AddWorker(id, worker) => {
+                let pool = &worker.pool;
+                for name in [&id.0, &pool.agent_name, &pool.deployment, &pool.namespace] {
+                    limit::check_name("bytes of an agent's name", name)?;
+                }
+                limit::check("workers", self.agents.workers.len() + 1, limit::WORKERS_MAX)?;
+                if !self.is_connected(worker) {
+                    return Err(Rejection::NodeNotFound);
+                }
+                self.put_worker(context, id, Some(Arc::new(worker.clone())));
+            }
+            AgentCommand::SetLoad(id, load) => {
+                let known = self.agents.workers.get(id).ok_or(Rejection::StaleSession)?;
+                let worker = Worker {
+                    load: *load,
+                    ..Worker::clone(known)
+                };
+                self.put_worker(context, id, Some(Arc::new(worker)));
+            }
+            AgentCommand::RemoveWorker(id) => _ = self.put_worker(context, id, None),
+            AgentCommand::UpdateJob(worker, job, update) => {
+                self.update_job(context, worker, job, update)?
+            }
+            AgentCommand::CreateDispatch {
+                room,
+                create,
+                id,
+                request,
+            } => {
+                limit::check_agent(request)?;
+                self.check_dispatches(room)?;
+                match create {
+                    Some(create) if create.name == *room => {
+                        _ = self.create_room(context, create)?
+                    }
+                    _ => _ = self.room(room)?,
+                }
+                self.add_dispatch(context, room, id, request);
+            }
+            AgentCommand::DeleteDispatch(room, id) => {
+                let dispatch = self.dispatch(room, id).ok_or(Rejection::DispatchNotFound)?;
+                Scheduler::new(self, context, (self.room(room)?, id), dispatch).end_all();
+                self.put_dispatch(context, room, id, None);
+            }
+        }
+        Ok(done(Version(0)))
+    }
+
+    /// A dispatch of a room.
+    #[must_use]
+    pub fn dispatch(&self, room: &RoomName, id: &DispatchId) -> Option<&Dispatch> {
+        self.rooms.get(room)?.services.dispatches.get(id)
+    }
+
+    fn update_job(
+        &mut self,
+        context: &mut Context<'_>,
+        worker: &WorkerId,
+        id: &JobId,
+        update: &JobUpdate,
+    ) -> Result<(), Rejection> {
+        let view = self.job(id).ok_or(Rejection::DispatchNotFound)?;
+        let scheduler = Scheduler::new(self, context, (view.room, view.dispatch_id), view.dispatch);
+        let dispatch = scheduler.update(view.job, worker, update)?;
+        let (room, id) = (view.room.name.clone(), view.dispatch_id.clone());
+        self.put_dispatch(context, &room, &id, Some(dispatch));
+        context.to_schedule.insert(room);
+        Ok(())
+    }
+
+    /// Runs a join or a room's creation, then gives the room its agents and webhooks.
+    pub(super) fn with_setup(
+        &mut self,
+        context: &mut Context<'_>,
+        (room, setup): (&RoomName, &RoomSetup),
+        run: impl FnOnce(&mut Self, &mut Context<'_>) -> Result<Reply, Rejection>,
+    ) -> Result<Reply, Rejection> {
+        setup
+            .agents
+            .iter()
+            .try_for_each(|request| limit::check_agent(request))?;
+        limit::check_webhooks(&setup.webhooks)?;
+        limit::check(
+            "dispatches of a room",
+            setup.agents.len(),
+            limit::DISPATCHES_MAX,
+        )?;
+        let dispatches = !setup.is_repeated || !self.rooms.contains_key(room);
+        let reply = run(self, context)?;
+        self.add_room_webhooks(room, &setup.webhooks);
+        for request in &setup.agents {
+            // A room with too many dispatches still takes participants.
+            if dispatches && self.check_dispatches(room).is_ok() {
+                self.add_dispatch(context, room, &id_of(room, request), request);
+            }
+        }
+        Ok(reply)
+    }
+
+    fn check_dispatches(&self, room: &RoomName) -> Result<(), Rejection> {
+        let known = self
+            .rooms
+            .get(room)
+            .into_iter()
+            .flat_map(|room| room.services.dispatches.values());
+        let count = known.filter(|dispatch| !is_finished(dispatch)).count();
+        limit::check("dispatches of a room", count + 1, limit::DISPATCHES_MAX)
+    }
+
+    /// A known dispatch begins anew if all its jobs have ended.
+    fn add_dispatch(
+        &mut self,
+        context: &mut Context<'_>,
+        room: &RoomName,
+        id: &DispatchId,
+        request: &Arc<AgentRequest>,
+    ) {
+        let known = self.dispatch(room, id);
+        if known.is_some_and(|known| !is_finished(known)) {
+            return;
+        }
+        let dispatch = Dispatch {
+            request: Arc::clone(request),
+            created_at: context.at.above(known.map(|known| known.created_at)),
+            imported_from: None,
+            term: known.map_or(0, |known| known.term.saturating_add(1)),
+            jobs: Map::new(),
+        };
+        self.put_dispatch(context, room, id, Some(dispatch));
+        context.to_schedule.insert(room.clone());
+        let all = self.rooms.get(room).map(|room| &room.services.dispatches);
+        let too_many = all
+            .filter(|all| all.len() > limit::DISPATCHES_MAX)
+            .into_iter()
+            .flatten();
+        let finished = too_many.filter(|(_, one)| is_finished(one) && one.imported_from.is_none());
+        if let Some((oldest, _)) = finished.min_by_key(|(_, one)| one.created_at) {
+            self.put_dispatch(context, room, &oldest.clone(), None);
+        }
+    }
+
+    /// Returns whether that is a change. The agents of attempts that end by it leave the room.
+    pub(super) fn put_dispatch(
+        &mut self,
+        context: &mut Context<'_>,
+        name: &RoomName,
+        id: &DispatchId,
+        new: Option<Dispatch>,
+    ) -> bool {
+        if self.dispatch(name, id) == new.as_ref() {
+            return false;
+        }
+        let Some(room) = self.rooms.get_mut(name).map(Arc::make_mut) else {
+            return false;
+        };
+        let old = match new.clone() {
+            Some(new) => room.services.dispatches.insert(id.clone(), new),
+            None => room.services.dispatches.remove(id),
+        };
+        self.index_dispatch((name, id), old.as_ref(), new.as_ref());
+        // A withdrawn dispatch may have gone to a third region, with its jobs running.
+        let old = old.filter(|old| old.imported_from.is_none());
+        for job in old.iter().flat_map(|old| old.jobs.values()) {
+            let next = new.as_ref().and_then(|new| new.jobs.get(&job.number));
+            if next.is_none_or(|next| next.has_ended() || next.attempt != job.attempt)
+                && self
+                    .rooms
+                    .get(name)
+                    .is_some_and(|room| room.has_agent_of(job))
+            {
+                self.remove_participant(
+                    context,
+                    name,
+                    &job.identity,
+                    LeaveReason::ParticipantRemoved,
+                );
+            }
+        }
+        true
+    }
+
+    pub(crate) fn index_dispatch(
+        &mut self,
+        (room, id): (&RoomName, &DispatchId),
+        old: Option<&Dispatch>,
+        new: Option<&Dispatch>,
+    ) {
+        let [before, after] = [old, new].map(|dispatch| {
+            let own = dispatch.filter(|dispatch| dispatch.imported_from.is_none())?;
+            own.jobs.values().filter_map(|job| job.due).min()
+        });
+        self.deadlines
+            .change(Due::Dispatch(room.clone(), id.clone()), before, after);
+        let [old, new] =
+            [old, new].map(|dispatch| dispatch.map(|one| one.jobs.clone()).unwrap_or_default());
+        for (number, old, new) in old.changes(&new, Arc::eq) {
+            for (job, is_new) in [(old, false), (new, true)] {
+                let Some((job, worker)) = job.and_then(|job| Some((job, job.worker()?))) else {
+                    continue;
+                };
+                let mut jobs = self.agents.assignments.remove(worker).unwrap_or_default();
+                if is_new {
+                    jobs.insert(job.id(), (room.clone(), id.clone(), *number));
+                } else {
+                    jobs.remove(&job.id());
+                }
+                if !jobs.is_empty() {
+                    self.agents.assignments.insert(worker.clone(), jobs);
+                }
+            }
+        }
+    }
+
+    /// Returns whether that is a change.
+    pub(super) fn put_worker(
+        &mut self,
+        context: &mut Context<'_>,
+        id: &WorkerId,
+        new: Option<Arc<Worker>>,
+    ) -> bool {
+        let agents = &mut self.agents;
+        let old = if let Some(new) = &new {
+            context.schedules_all |= !new.load.is_full
+                && !agents
+                    .workers
+                    .values()
+                    .any(|one| one.pool == new.pool && !one.load.is_full);
+            agents.workers.insert(id.clone(), Arc::clone(new))
+        } else {
+            let jobs = agents.assignments.get(id).into_iter().flat_map(Map::values);
+            context
+                .to_schedule
+                .extend(jobs.map(|(room, ..)| room.clone()));
+            agents.workers.remove(id)
+        };
+        if old
+            .as_ref()
+            .xor(new.as_ref())
+            .is_some_and(|one| one.pool.agent_name.is_empty())
+        {
+            agents.unnamed_seen_at = Some(context.at);
+        }
+        old != new
+    }
+
+    pub(super) fn is_connected(&self, worker: &Worker) -> bool {
+        self.node(worker.node).is_some_and(|node| {
+            let is_own = self.nodes.contains_key(&node.id);
+            node.boot == worker.boot
+                && !node.state.is_lost()
+                && (is_own || self.serves(&node.region))
+        })
+    }
+
+    pub(super) fn serves(&self, region: &Region) -> bool {
+        self.region(region)
+            .is_ok_and(|record| record.status == RegionStatus::Serving)
+    }
+
+    /// Of two regions that schedule one dispatch, the later term wins, and then the older dispatch.
+    pub(super) fn import_dispatch(
+        &mut self,
+        context: &mut Context<'_>,
+        from: &Region,
+        (room, id): (&RoomName, &DispatchId),
+        new: Option<&Dispatch>,
+    ) -> bool {
+        let wins = self.dispatch(room, id).is_none_or(|known| {
+            let owner = known.imported_from.as_ref().or(self.regions.own_name());
+            owner == Some(from)
+                || new.is_some_and(|new| {
+                    (new.term, known.created_at, Some(from)) > (known.term, new.created_at, owner)
+                })
+        });
+        let new = new.map(|new| Dispatch {
+            imported_from: Some(from.clone()),
+            ..new.clone()
+        });
+        wins && self.put_dispatch(context, room, id, new)
+    }
+
+    /// Ends the jobs of a room that has closed.
+    pub(super) fn end_dispatches(&mut self, context: &mut Context<'_>, room: &Room) {
+        for (id, dispatch) in &room.services.dispatches {
+            self.index_dispatch((&room.name, id), Some(dispatch), None);
+            if dispatch.imported_from.is_none() {
+                Scheduler::new(self, context, (room, id), dispatch).end_all();
+            }
+        }
+    }
+
+    /// After a command was carried out: moves on the jobs that it concerns.
+    pub(super) fn schedule(&mut self, context: &mut Context<'_>, command: &Command) {
+        let (mut created, mut checks_workers) = (Vec::new(), context.schedules_all);
+        for event in &*context.events {
+            match event {
+                Event::NodeChanged(_) | Event::NodeRemoved(_) => checks_workers = true,
+                Event::Room {
+                    room,
+                    change: RoomEvent::Created(_),
+                    ..
+                } => created.push(room.clone()),
+                Event::Room {
+                    change:
+                        RoomEvent::Updated
+                        | RoomEvent::RoutesChanged
+                        | RoomEvent::SubscriptionsChanged { .. },
+                    ..
+                } => {}
+                Event::Room { room, .. } => {
+                    if self
+                        .rooms
+                        .get(room)
+                        .is_some_and(|room| !room.services.dispatches.is_empty())
+                    {
+                        context.to_schedule.insert(room.clone());
+                    }
+                }
+            }
+        }
+        if checks_workers {
+            for (id, worker) in &self.agents.workers.clone() {
+                if !self.is_connected(worker) {
+                    self.put_worker(context, id, None);
+                }
+            }
+        }
+        for room in created {
+            if self.dispatches_automatically(context.at, command) {
+                let request = Arc::default();
+                self.add_dispatch(context, &room, &id_of(&room, &request), &request);
+            }
+        }
+        if context.schedules_all {
+            let rooms = self
+                .rooms
+                .values()
+                .filter(|room| !room.services.dispatches.is_empty());
+            context
+                .to_schedule
+                .extend(rooms.map(|room| room.name.clone()));
+        }
+        if !context.to_schedule.is_empty() {
+            self.schedule_rooms(context);
+        }
+    }
+
+    fn dispatches_automatically(&self, at: UnixMillis, command: &Command) -> bool {
+        let is_wanted = match command {
+            Command::JoinWith(_, setup) | Command::PutRoomWith { setup, .. } => {
+                setup.agents.is_empty()
+            }
+            other => !matches!(other, Command::Region(_)),
+        };
+        is_wanted
+            && self.agents.unnamed_seen_at.is_some_and(|seen| {
+                at < seen.after(UNNAMED_MS)
+                    || self
+                        .agents
+                        .workers
+                        .values()
+                        .any(|one| one.pool.agent_name.is_empty())
+            })
+    }
+
+    fn schedule_rooms(&mut self, context: &mut Context<'_>) {
+        let workers = self.agents.workers.clone();
+        let pools: BTreeSet<_> = workers.values().map(|worker| &worker.pool).collect();
+        for name in std::mem::take(&mut context.to_schedule) {
+            let Some(room) = self.rooms.get(&name).cloned() else {
+                continue;
+            };
+            for (id, dispatch) in &room.services.dispatches {
+                let mut dispatch = dispatch.clone();
+                if let Some(owner) = dispatch.imported_from.take() {
+                    if self.serves(&owner) || self.home_region(&name) != self.regions.own_name() {
+                        continue;
+                    }
+                    dispatch.term = dispatch.term.saturating_add(1);
+                }
+                let dispatch =
+                    Scheduler::new(self, context, (&room, id), &dispatch).advance(&pools);
+                self.put_dispatch(context, &name, id, Some(dispatch));
+            }
+        }
+    }
+}
+
+/// Equal requests in the tokens of one room are one dispatch.
+fn id_of(room: &RoomName, request: &Arc<AgentRequest>) -> DispatchId {
+    DispatchId(format!("AD_{:016x}", digest(&(room, request))))
+}
+
+fn is_finished(dispatch: &Dispatch) -> bool {
+    !dispatch.jobs.is_empty()
+        && dispatch
+            .jobs
+            .values()
+            .all(|job| job.has_ended() && job.target.is_none())
+}

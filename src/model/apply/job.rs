@@ -1,0 +1,285 @@
+//! The jobs of one dispatch: which there are, which worker is asked, and when one runs again.
+//!
+//! [`super::agent`] calls it and stores the result. An attempt whose worker is gone counts as running
+//! while its agent is in the room. So a broken connection ends no call, and no job runs twice.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{Context, State};
+use crate::agent::{Dispatch, Job, JobKind, JobPhase, JobUpdate, Pool};
+use crate::command::Rejection;
+use crate::encoding::digest;
+use crate::event::{Event, RoomEvent};
+use crate::id::{DispatchId, Identity, ParticipantSid, WorkerId};
+use crate::limit;
+use crate::map::Map;
+use crate::participant::LeaveReason;
+use crate::room::Room;
+use crate::webhook::JobNotice;
+
+/// A worker has this long to answer an offer, as with LiveKit.
+const OFFER_MS: u64 = 10_000;
+/// An accepted job fails if it is neither reported as running nor in the room by then.
+const START_MS: u64 = 60_000;
+/// Wait for a worker whose agent was not in the room. Python workers reconnect after 0, 2, 6 and 12 s.
+const RECONNECT_MS: u64 = 15_000;
+/// Wait for a worker's report after its agent has left.
+const REPORT_MS: u64 = 2_500;
+/// A job fails if workers refuse it for this long.
+const REFUSED_MS: u64 = 5 * 60 * 1000;
+/// An attempt that has run for this long clears the count of failures.
+const STEADY_MS: u64 = 2 * START_MS;
+/// A job fails for good after this many failures in a row.
+const FAILURES_MAX: u32 = 6;
+/// Workers that are asked before a pause.
+const ASKED_MAX: usize = 8;
+/// Assumed load, in percent, of a job that the worker's last report does not include.
+const JOB_LOAD: usize = 5;
+
+pub(super) struct Scheduler<'a, 'events> {
+    state: &'a State,
+    context: &'a mut Context<'events>,
+    room: &'a Room,
+    id: &'a DispatchId,
+    dispatch: Dispatch,
+    /// Offers of this run, which the state does not have yet.
+    offered: Vec<WorkerId>,
+}
+
+impl<'a, 'events> Scheduler<'a, 'events> {
+    pub(super) fn new(
+        state: &'a State,
+        context: &'a mut Context<'events>,
+        (room, id): (&'a Room, &'a DispatchId),
+        dispatch: &Dispatch,
+    ) -> Self {
+        Self {
+            state,
+            context,
+            room,
+            id,
+            dispatch: dispatch.clone(),
+            offered: Vec::new(),
+        }
+    }
+
+    /// Adds the jobs that are missing, and moves all on.
+    pub(super) fn advance(mut self, pools: &BTreeSet<&Pool>) -> Dispatch {
+        let (room, request) = (self.room, Arc::clone(&self.dispatch.request));
+        for pool in pools.iter().filter(|pool| request.is_for(pool)) {
+            if pool.kind == JobKind::Room {
+                self.add(pool, None);
+                continue;
+            }
+            for one in room.participants.values().filter(|one| one.takes_place()) {
+                if pool.kind == JobKind::Participant
+                    || one.tracks.values().any(|track| track.announced)
+                {
+                    self.add(pool, Some((&one.identity, &one.sid)));
+                }
+            }
+        }
+        for before in self.dispatch.jobs.clone().values() {
+            let mut job = Job::clone(before);
+            let has_target = job.target.is_none() || room.target_of(&job).is_some();
+            if !has_target && job.phase == JobPhase::Pending {
+                self.end(&mut job, JobPhase::Succeeded);
+            }
+            self.follow(&mut job);
+            if job.phase == JobPhase::Pending && job.due.is_none_or(|due| due <= self.context.at) {
+                self.offer(&mut job);
+            }
+            if job.has_ended() && !has_target {
+                self.dispatch.jobs.remove(&job.number);
+            } else if job != **before {
+                self.dispatch.jobs.insert(job.number, Arc::new(job));
+            }
+        }
+        self.dispatch
+    }
+
+    /// Takes a worker's report.
+    pub(super) fn update(
+        mut self,
+        job: &Job,
+        worker: &WorkerId,
+        update: &JobUpdate,
+    ) -> Result<Dispatch, Rejection> {
+        let mut job = job.clone();
+        let is_offered = job.phase == JobPhase::Offered(worker.clone());
+        // Only the process that has accepted an attempt reports on it, on whichever connection.
+        let has_begun = !matches!(job.phase, JobPhase::Offered(_))
+            && self
+                .state
+                .agents
+                .workers
+                .get(worker)
+                .is_some_and(|known| known.pool == job.pool);
+        match update {
+            JobUpdate::Accepted(identity) if is_offered => {
+                limit::check_name("bytes of an identity", identity.as_str())?;
+                (job.identity, job.started_at) = (identity.clone(), self.context.at);
+                job.asked.clear();
+                self.enter(&mut job, JobPhase::Running(worker.clone()), Some(START_MS));
+                self.announce(&job);
+            }
+            JobUpdate::Declined if is_offered => self.enter(&mut job, JobPhase::Pending, None),
+            JobUpdate::Running if has_begun => {
+                self.enter(&mut job, JobPhase::Running(worker.clone()), None)
+            }
+            JobUpdate::Succeeded if is_offered || has_begun => {
+                self.end(&mut job, JobPhase::Succeeded)
+            }
+            JobUpdate::Failed(error) if has_begun => {
+                limit::check_name("bytes of a job's error", error)?;
+                self.fail(&mut job, error);
+            }
+            _ => return Err(Rejection::StaleSession),
+        }
+        self.dispatch.jobs.insert(job.number, Arc::new(job));
+        Ok(self.dispatch)
+    }
+
+    /// Announces the end of all jobs, for a dispatch that goes away.
+    pub(super) fn end_all(mut self) {
+        for job in self
+            .dispatch
+            .jobs
+            .clone()
+            .values()
+            .filter(|job| !job.has_ended())
+        {
+            self.end(&mut Job::clone(job), JobPhase::Succeeded);
+        }
+    }
+
+    fn add(&mut self, pool: &Pool, target: Option<(&Identity, &ParticipantSid)>) {
+        let number = digest(&(self.id, self.dispatch.created_at, pool, target));
+        if self.dispatch.jobs.contains_key(&number) || self.dispatch.jobs.len() >= limit::JOBS_MAX {
+            return;
+        }
+        let job = Job {
+            number,
+            attempt: 1,
+            pool: pool.clone(),
+            target: target.map(|(identity, sid)| (identity.clone(), sid.clone())),
+            phase: JobPhase::Pending,
+            due: None,
+            identity: Identity::from(""),
+            started_at: self.context.at,
+            updated_at: self.context.at,
+            failures: 0,
+            asked: BTreeSet::new(),
+        };
+        self.announce(&job);
+        self.dispatch.jobs.insert(number, Arc::new(job));
+    }
+
+    /// Follows the job's worker, its agent and its deadline.
+    fn follow(&mut self, job: &mut Job) {
+        let Some(worker) = job.worker().cloned() else {
+            return;
+        };
+        let is_gone = !self.state.agents.workers.contains_key(&worker);
+        let is_due = job.due.is_some_and(|due| due <= self.context.at);
+        let has_agent = self.room.has_agent_of(job);
+        match job.phase {
+            JobPhase::Offered(_) if is_gone || is_due => self.enter(job, JobPhase::Pending, None),
+            JobPhase::Offered(_) => {}
+            _ if !has_agent && self.is_agent_removed(job) => self.end(job, JobPhase::Succeeded),
+            JobPhase::Running(_) if is_gone => self.enter(
+                job,
+                JobPhase::Detached(worker),
+                (!has_agent).then_some(RECONNECT_MS),
+            ),
+            _ if has_agent => job.due = None,
+            JobPhase::Running(_) if is_due => self.fail(job, "the worker did not start the job"),
+            JobPhase::Detached(_) if is_due => self.fail(job, "the worker is gone"),
+            JobPhase::Detached(_) => _ = job.due.get_or_insert(self.context.at.after(REPORT_MS)),
+            _ => {}
+        }
+    }
+
+    /// Whether this entry is an administrator's removal of the job's agent.
+    fn is_agent_removed(&self, job: &Job) -> bool {
+        self.context.events.iter().any(|event| matches!(event, Event::Room {
+            change: RoomEvent::ParticipantLeft { participant, reason: LeaveReason::ParticipantRemoved }, ..
+        } if participant.extension.job == Some(job.id())))
+    }
+
+    /// Asks the worker with the least load, of this region if there is one.
+    fn offer(&mut self, job: &mut Job) {
+        let agents = &self.state.agents;
+        let free = agents.workers.iter().filter(|(id, worker)| {
+            worker.pool == job.pool && !worker.load.is_full && !job.asked.contains(*id)
+        });
+        let best = free.min_by_key(|(id, worker)| {
+            let jobs = agents.assignments.get(*id).map_or(0, Map::len)
+                + self.offered.iter().filter(|one| one == id).count();
+            let unreported = jobs.saturating_sub(worker.load.jobs as usize);
+            (
+                !self.state.nodes.contains_key(&worker.node),
+                usize::from(worker.load.percent) + unreported * JOB_LOAD,
+                jobs,
+            )
+        });
+        let waited = self.context.at.0.saturating_sub(job.started_at.0);
+        match best.filter(|_| job.asked.len() < ASKED_MAX) {
+            Some((id, _)) => {
+                if job.asked.is_empty() && job.due.is_none() {
+                    job.started_at = self.context.at;
+                }
+                job.asked.insert(id.clone());
+                self.offered.push(id.clone());
+                self.enter(job, JobPhase::Offered(id.clone()), Some(OFFER_MS));
+            }
+            // The next free worker of the pool schedules the room.
+            None if job.asked.is_empty() => job.due = None,
+            None if waited > REFUSED_MS => {
+                self.end(job, JobPhase::Failed("no worker took the job".to_owned()))
+            }
+            None => {
+                job.asked.clear();
+                job.due = Some(self.context.at.after(waited.clamp(1_000, 30_000)));
+            }
+        }
+    }
+
+    /// Ends the attempt. The next one begins at once after a first failure, then after 1, 3, 7 and 15 s.
+    fn fail(&mut self, job: &mut Job, error: &str) {
+        self.end(job, JobPhase::Failed(error.to_owned()));
+        let was_steady = job.started_at.after(STEADY_MS) <= self.context.at;
+        job.failures = if was_steady {
+            1
+        } else {
+            job.failures.saturating_add(1)
+        };
+        let has_target = job.target.is_none() || self.room.target_of(job).is_some();
+        if has_target && job.failures < FAILURES_MAX && !self.dispatch.request.never_restarts {
+            job.attempt = job.attempt.saturating_add(1);
+            (job.identity, job.started_at) = (Identity::from(""), self.context.at);
+            self.enter(job, JobPhase::Pending, Some((500 << job.failures) - 1_000));
+            self.announce(job);
+        }
+    }
+
+    fn end(&mut self, job: &mut Job, phase: JobPhase) {
+        self.enter(job, phase, None);
+        self.announce(job);
+    }
+
+    fn enter(&self, job: &mut Job, phase: JobPhase, for_ms: Option<u64>) {
+        let at = self.context.at;
+        (job.phase, job.updated_at, job.due) = (phase, at, for_ms.map(|ms| at.after(ms)));
+    }
+
+    fn announce(&mut self, job: &Job) {
+        let notice = JobNotice {
+            dispatch: self.id.clone(),
+            request: Arc::clone(&self.dispatch.request),
+            job: job.clone(),
+        };
+        self.context.jobs.push((self.room.name.clone(), notice));
+    }
+}

@@ -1,0 +1,376 @@
+//! Jobs through the loss of workers and nodes, the outbox, and forwarded participants.
+
+use super::*;
+use crate::agent::{AgentCommand, Job, JobPhase, JobUpdate, Load};
+use crate::fixture::services::{
+    add_worker, configure, dispatch, forward, jobs, join_of_agent, queued, remove, report, setup,
+    webhook,
+};
+
+impl Replica {
+    /// With workers `w1` and `w2` at those nodes, participant `a` in room `r`, and a job that `w1` is offered.
+    fn with_job() -> Self {
+        let mut replica = Self::new();
+        for id in 1..=3 {
+            replica.done(Command::PutNode(Node {
+                version: "0.1.0+log8".to_owned(),
+                ..node(id, 1)
+            }));
+        }
+        replica.all([
+            add_worker("w1", &node(1, 1)),
+            add_worker("w2", &node(2, 1)),
+            join("r", "a", 3).with_setup(setup()),
+            activate("r", "a"),
+        ]);
+        replica
+    }
+
+    fn with_agent() -> Self {
+        let mut replica = Self::with_job();
+        replica.say("w1", JobUpdate::Accepted("agent".into()));
+        replica.all([
+            Command::Join(Box::new(join_of_agent("r", &replica.job(), 3))),
+            activate("r", "agent"),
+        ]);
+        replica
+    }
+
+    fn all(&mut self, commands: impl IntoIterator<Item = Command>) {
+        commands
+            .into_iter()
+            .for_each(|command| drop(self.done(command)));
+    }
+
+    fn job(&self) -> Job {
+        let [job] = jobs(&self.state).try_into().expect("one job");
+        job
+    }
+
+    fn say(&mut self, worker: &str, update: JobUpdate) {
+        self.done(report(worker, &self.job(), update));
+    }
+
+    /// Meets the next deadline. Returns the milliseconds until it.
+    fn wait(&mut self) -> u64 {
+        let waited = self.state.next_deadline().expect("a deadline").0 - self.now;
+        self.pass(waited);
+        self.done(Command::Expire);
+        waited
+    }
+}
+
+fn disconnect(worker: &str) -> Command {
+    AgentCommand::RemoveWorker(worker.into()).into()
+}
+
+#[test]
+fn a_job_runs_again_only_when_its_worker_and_its_agent_are_gone() {
+    let mut replica = Replica::with_agent();
+    let first = replica.job();
+    replica.done(disconnect("w1"));
+    assert_eq!(replica.state.next_deadline(), None);
+    replica.done(leave("r", "agent"));
+    assert_eq!(replica.wait(), 2_500);
+    assert_eq!(
+        (replica.job().attempt, replica.job().phase),
+        (2, JobPhase::Offered("w2".into()))
+    );
+    assert_eq!(
+        replica.refused(Command::Join(Box::new(join_of_agent("r", &first, 3)))),
+        Rejection::TokenRevoked
+    );
+    assert_eq!(
+        replica.refused(report("w2", &first, JobUpdate::Running)),
+        Rejection::DispatchNotFound
+    );
+}
+
+#[test]
+fn a_worker_keeps_its_job_when_its_node_is_lost() {
+    let mut replica = Replica::with_agent();
+    replica.done(Command::NodeLost {
+        node: NodeId(1),
+        boot: BootId(1),
+        cause: LossCause::Crashed,
+    });
+    assert_eq!(replica.job().phase, JobPhase::Detached("w1".into()));
+    replica.done(add_worker("again", &node(3, 1)));
+    replica.say("again", JobUpdate::Running);
+    assert_eq!(
+        (replica.job().attempt, replica.job().phase),
+        (1, JobPhase::Running("again".into()))
+    );
+    replica.say("again", JobUpdate::Failed("crashed".to_owned()));
+    assert_eq!(
+        (replica.job().attempt, replica.room("r").participants.len()),
+        (2, 1)
+    );
+}
+
+#[test]
+fn a_job_whose_agent_was_removed_does_not_run_again() {
+    let mut replica = Replica::with_agent();
+    replica.all([disconnect("w1"), remove("r", "agent")]);
+    assert_eq!(replica.job().phase, JobPhase::Succeeded);
+}
+
+#[test]
+fn workers_that_accept_and_do_nothing_get_six_attempts() {
+    let mut replica = Replica::with_job();
+    let mut waits = Vec::new();
+    while !replica.job().has_ended() {
+        if let JobPhase::Offered(worker) = replica.job().phase {
+            replica.say(worker.as_str(), JobUpdate::Accepted("agent".into()));
+        }
+        waits.push(replica.wait() / 1000);
+    }
+    assert_eq!(waits, [60, 60, 1, 60, 3, 60, 7, 60, 15, 60]);
+}
+
+#[test]
+fn an_offer_goes_round_and_is_given_up() {
+    let mut replica = Replica::with_job();
+    assert_eq!(replica.wait(), 10_000);
+    assert_eq!(
+        replica.refused(report(
+            "w1",
+            &replica.job(),
+            JobUpdate::Accepted("late".into())
+        )),
+        Rejection::StaleSession
+    );
+    replica.say("w2", JobUpdate::Declined);
+    assert!((0..30).any(|_| replica.wait() > 0 && replica.job().has_ended()));
+    assert_eq!(
+        replica.job().phase,
+        JobPhase::Failed("no worker took the job".to_owned())
+    );
+}
+
+#[test]
+fn jobs_go_to_the_least_load_and_wait_for_full_workers() {
+    let mut replica = Replica::with_job();
+    let load = |worker: &str, percent, is_full| {
+        AgentCommand::SetLoad(
+            worker.into(),
+            Load {
+                percent,
+                jobs: 0,
+                is_full,
+            },
+        )
+        .into()
+    };
+    replica.all(
+        [load("w1", 7, false)]
+            .into_iter()
+            .chain(["s", "t", "u", "v"].map(dispatch)),
+    );
+    replica.all([load("w1", 7, true), load("w2", 7, true), dispatch("x")]);
+    let workers = |replica: &Replica| {
+        jobs(&replica.state)
+            .iter()
+            .map(|job| job.worker().map_or("-", |id| id.as_str()))
+            .collect::<String>()
+    };
+    assert_eq!(workers(&replica), "w1w2w2w2w1-");
+    replica.done(load("w2", 7, false));
+    assert_eq!(workers(&replica), "w1w2w2w2w1w2");
+}
+
+#[test]
+fn an_agent_keeps_no_room_open_and_the_rooms_events_are_in_order() {
+    let mut replica = Replica::with_agent();
+    replica.all([
+        join("r", "b", 1).with_setup(setup()),
+        publish("r", "b", "TR_b", Source::Camera),
+        leave("r", "b"),
+    ]);
+    replica.all([publish("r", "a", "TR_a", Source::Camera), leave("r", "a")]);
+    assert_eq!(replica.wait(), 20_000);
+    assert!(replica.state.agents.assignments.is_empty());
+    assert_eq!(
+        queued(&replica.state, "room"),
+        "room_started agent_job_pending participant_joined agent_job_started participant_joined participant_connection_aborted \
+         track_published track_unpublished participant_left participant_left agent_job_ended room_finished"
+    );
+}
+
+#[test]
+fn a_url_keeps_its_events_while_any_node_names_it() {
+    let mut replica = Replica::new();
+    replica.all([
+        configure(NodeId(1), &["u"]),
+        configure(NodeId(2), &["u"]),
+        join("r", "a", 3),
+        configure(NodeId(1), &[]),
+    ]);
+    assert_eq!(queued(&replica.state, "u"), "room_started");
+    replica.done(Command::RemoveNode { node: NodeId(2) });
+    assert_eq!(
+        (
+            replica.state.outbox.queues.len(),
+            replica.state.outbox.bytes
+        ),
+        (0, 0)
+    );
+}
+
+#[test]
+fn a_full_outbox_drops_the_oldest_events_of_the_longest_queue() {
+    let mut replica = Replica::with_job();
+    let before = queued(&replica.state, "room");
+    replica.done(configure(NodeId(1), &["dead"]));
+    replica.all((0..70).map(|number| {
+        Command::CreateRoom(CreateRoom {
+            metadata: "m".repeat(1 << 20),
+            ..create(&number.to_string())
+        })
+    }));
+    let outbox = &replica.state.outbox;
+    let oldest = outbox
+        .queues
+        .get(&webhook("dead").receiver)
+        .and_then(|queue| queue.events.values().next());
+    assert_eq!(
+        (outbox.dropped, oldest.map(|event| event.room.as_str())),
+        (7, Some("7"))
+    );
+    assert_eq!(queued(&replica.state, "room"), before);
+}
+
+#[test]
+fn one_room_pushes_no_events_out_of_the_outbox() {
+    let mut replica = Replica::with_job();
+    let metadata = "m".repeat(1 << 20);
+    replica.done(Command::SetRoomMetadata {
+        room: "r".into(),
+        metadata: metadata.clone(),
+    });
+    for (metadata, is_dropped) in [(String::new(), false), (metadata, true)] {
+        for _ in 0..70 {
+            let join = crate::command::Join {
+                metadata: metadata.clone(),
+                ..crate::fixture::join_of("r", "b", 1)
+            };
+            replica.all([Command::Join(Box::new(join)), leave("r", "b")]);
+        }
+        assert_eq!(replica.state.outbox.dropped > 0, is_dropped);
+        assert!(queued(&replica.state, "room").starts_with("room_started"));
+    }
+}
+
+#[test]
+fn dead_urls_of_rooms_cost_the_configured_url_nothing() {
+    let mut replica = Replica::new();
+    replica.done(configure(NodeId(1), &["main"]));
+    for room in 0..130 {
+        let mut setup = setup();
+        setup.webhooks = (0..32).map(|at| webhook(&format!("{room}/{at}"))).collect();
+        replica.done(join(&room.to_string(), "a", 1).with_setup(setup));
+    }
+    let counts =
+        ["main", "0/0", "129/0"].map(|url| queued(&replica.state, url).split_whitespace().count());
+    assert_eq!(counts, [130, 0, 1]);
+}
+
+#[test]
+fn a_reconnect_does_not_start_a_finished_job_again() {
+    let mut replica = Replica::with_agent();
+    replica.say("w1", JobUpdate::Succeeded);
+    for (identity, is_repeated) in [("b", true), ("c", false)] {
+        let setup = crate::room::RoomSetup {
+            is_repeated,
+            ..setup()
+        };
+        replica.done(join("r", identity, 1).with_setup(setup));
+        assert_eq!(replica.job().has_ended(), is_repeated);
+    }
+}
+
+#[test]
+fn a_room_with_all_its_dispatches_takes_participants() {
+    let mut replica = Replica::new();
+    for number in 0..70 {
+        let mut setup = setup();
+        Arc::make_mut(&mut setup.agents[0]).metadata = number.to_string();
+        replica.done(join("r", &number.to_string(), 1).with_setup(setup));
+    }
+    assert_eq!(replica.room("r").services.dispatches.len(), 64);
+    replica.refused(dispatch("r"));
+}
+
+#[test]
+fn an_update_neither_grants_nor_withdraws_the_agent_permission() {
+    let mut replica = Replica::with_agent();
+    for (identity, agent) in [("a", true), ("agent", false)] {
+        let permission = Some(Permission {
+            agent,
+            ..crate::fixture::join_of("r", identity, 1).permission
+        });
+        let update = ParticipantUpdate {
+            permission,
+            ..ParticipantUpdate::default()
+        };
+        replica.done(Command::UpdateParticipant {
+            room: "r".into(),
+            identity: identity.into(),
+            update,
+        });
+        assert_ne!(
+            replica.room("r").participants[&Identity::from(identity)]
+                .permission
+                .agent,
+            agent
+        );
+    }
+}
+
+#[test]
+fn time_without_a_worker_is_no_refusal() {
+    let mut replica = Replica::with_job();
+    replica.all([disconnect("w1"), disconnect("w2")]);
+    replica.wait();
+    replica.pass(3_600_000);
+    replica.done(add_worker("late", &node(1, 1)));
+    replica.say("late", JobUpdate::Declined);
+    assert_eq!(replica.job().phase, JobPhase::Pending);
+}
+
+#[test]
+fn a_forwarded_participant_follows_its_original() {
+    let mut replica = Replica::new();
+    replica.all([
+        join("r", "a", 1),
+        join("s", "b", 2),
+        forward("r", "a", "s"),
+        publish("r", "a", "TR_a", Source::Camera),
+    ]);
+    let relays = |room| {
+        replica
+            .state
+            .relays(replica.room(room), &"TR_a".into())
+            .iter()
+            .map(|route| (route.from.0, route.to.0))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!((relays("r"), relays("s")), (vec![(1, 2)], vec![]));
+    assert!(matches!(
+        replica.refused(forward("s", "a", "t")),
+        Rejection::NotPermitted(_)
+    ));
+    replica.done(join("r", "b", 1));
+    assert_eq!(
+        replica.refused(forward("r", "b", "s")),
+        Rejection::ParticipantExists
+    );
+    replica.done(leave("r", "a"));
+    assert_eq!(
+        (
+            replica.room("s").participants.len(),
+            replica.room("s").routes.len()
+        ),
+        (1, 0)
+    );
+}

@@ -1,0 +1,214 @@
+//! Turns what an entry has changed into webhook events, and queues them in the outbox.
+//!
+//! The region that serves a participant queues its events. A participant's tracks are told between
+//! its `participant_joined` and its `participant_left`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{Context, State, done};
+use crate::command::{Command, Rejection, Reply};
+use crate::event::{Event, RoomEvent};
+use crate::id::{Identity, ParticipantSid, RoomName, UnixMillis, Version};
+use crate::limit;
+use crate::participant::{Participant, ParticipantState};
+use crate::region::RegionCommand;
+use crate::room::Room;
+use crate::track::Track;
+use crate::webhook::{Notice, QueuedEvent, Webhook, WebhookCommand};
+
+impl State {
+    pub(super) fn run_webhook(&mut self, command: &WebhookCommand) -> Result<Reply, Rejection> {
+        match command {
+            WebhookCommand::Configure(node, webhooks) => {
+                limit::check_webhooks(webhooks)?;
+                self.nodes.get(node).ok_or(Rejection::NodeNotFound)?;
+                self.outbox.configure(*node, webhooks);
+            }
+            WebhookCommand::Confirm(receiver, numbers) => self.outbox.remove(receiver, numbers),
+        }
+        Ok(done(Version(0)))
+    }
+
+    /// Returns whether that is a change. Regions that add the same webhooks in any order agree.
+    pub(super) fn add_room_webhooks(&mut self, name: &RoomName, more: &BTreeSet<Webhook>) -> bool {
+        let Some(room) = self.rooms.get_mut(name) else {
+            return false;
+        };
+        let all = room
+            .services
+            .webhooks
+            .union(more)
+            .take(limit::WEBHOOKS_MAX)
+            .cloned()
+            .collect();
+        let is_news = room.services.webhooks != all;
+        if is_news {
+            Arc::make_mut(room).services.webhooks = all;
+        }
+        is_news
+    }
+
+    /// After a command was carried out.
+    pub(super) fn queue_webhooks(&mut self, context: &Context<'_>, command: &Command) {
+        let mut rooms = BTreeMap::new();
+        let mut note = |state: &Self, room: Option<&Arc<Room>>| {
+            let is_watched = |room: &&Arc<Room>| {
+                !state.outbox.configured.is_empty() || !room.services.webhooks.is_empty()
+            };
+            rooms.extend(
+                room.filter(is_watched)
+                    .map(|room| (room.name.clone(), (Arc::clone(room), Vec::new()))),
+            );
+        };
+        for event in &*context.events {
+            match event {
+                Event::Room {
+                    change: RoomEvent::Closed(room),
+                    ..
+                } => note(self, Some(room)),
+                Event::Room { room, .. } => note(self, self.rooms.get(room)),
+                Event::NodeRemoved(node) => self.outbox.configure(*node, &BTreeSet::new()),
+                Event::NodeChanged(_) => {}
+            }
+        }
+        for (room, _) in &context.jobs {
+            note(self, self.rooms.get(room));
+        }
+        for event in &*context.events {
+            if let Event::Room { room, change, .. } = event
+                && let Some((_, notices)) = rooms.get_mut(room)
+            {
+                notices.extend(self.notices(context, command, room, change));
+            }
+        }
+        for (room, job) in &context.jobs {
+            if let Some((_, notices)) = rooms.get_mut(room) {
+                notices.push(Notice::Job(Box::new(job.clone())));
+            }
+        }
+        for (room, mut notices) in rooms
+            .into_values()
+            .filter(|(_, notices)| !notices.is_empty())
+        {
+            notices
+                .sort_by_key(|notice| matches!(notice, Notice::RoomDeleted | Notice::RoomExpired));
+            self.queue(context.at, &room, &notices);
+        }
+    }
+
+    fn notices(
+        &self,
+        context: &Context<'_>,
+        command: &Command,
+        room: &RoomName,
+        change: &RoomEvent,
+    ) -> Vec<Notice> {
+        // Events that every region sees by itself are queued by the room's home region.
+        let is_home = || {
+            self.home_region(room).is_none_or(|home| {
+                Some(home) == self.regions.own_name() || self.regions.is_silent(home)
+            })
+        };
+        let is_told = |one: &Participant| {
+            one.presence.imported_from.is_none() && one.state == ParticipantState::Active
+        };
+        match change {
+            RoomEvent::Created(_) if !matches!(command, Command::Region(_)) => {
+                vec![Notice::RoomStarted]
+            }
+            RoomEvent::Closed(_) if matches!(command, Command::DeleteRoom { .. }) => {
+                vec![Notice::RoomDeleted]
+            }
+            RoomEvent::Closed(_) if *command == Command::Expire && is_home() => {
+                vec![Notice::RoomExpired]
+            }
+            // Only a forwarded participant is active from the start. Events of its tracks follow.
+            RoomEvent::ParticipantJoined(one) if is_told(one) => {
+                vec![Notice::Joined(Arc::clone(one))]
+            }
+            RoomEvent::ParticipantUpdated {
+                participant: one,
+                before,
+            } if is_told(one) && before.state != one.state => [
+                vec![Notice::Joined(Arc::clone(one))],
+                of_tracks(one, one.tracks.values(), Notice::Published),
+            ]
+            .concat(),
+            RoomEvent::ParticipantLeft {
+                participant: one,
+                reason,
+            } => {
+                let is_evicted = matches!(command, Command::Region(command) if matches!(**command, RegionCommand::Evict(_)));
+                let is_ours = one.presence.imported_from.as_ref().is_none_or(|from| {
+                    !self.serves(from) && (is_evicted || self.regions.is_silent(from)) && is_home()
+                });
+                if !is_ours {
+                    Vec::new()
+                } else if context.aborted.contains(&one.sid) {
+                    vec![Notice::Aborted(Arc::clone(one), *reason)]
+                } else {
+                    [
+                        of_tracks(one, one.tracks.values(), Notice::Unpublished),
+                        vec![Notice::Left(Arc::clone(one), *reason)],
+                    ]
+                    .concat()
+                }
+            }
+            RoomEvent::TrackUpdated { before, .. } if before.announced => Vec::new(),
+            RoomEvent::TrackPublished { publisher, track }
+            | RoomEvent::TrackUpdated {
+                publisher, track, ..
+            } if is_told(publisher) => of_tracks(publisher, [track], Notice::Published),
+            RoomEvent::TrackUnpublished { publisher, track } if is_told(publisher) => {
+                of_tracks(publisher, [track], Notice::Unpublished)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn queue(&mut self, at: UnixMillis, room: &Room, notices: &[Notice]) {
+        let configured = self.outbox.configured.clone();
+        let webhooks: BTreeSet<_> = configured
+            .values()
+            .flat_map(|all| &**all)
+            .chain(&room.services.webhooks)
+            .collect();
+        let summary = room.summary();
+        let name_only = summary.name_only();
+        for notice in notices {
+            let wanting = webhooks
+                .iter()
+                .filter(|webhook| webhook.wants(notice.name()));
+            let receivers: BTreeMap<_, _> = wanting
+                .map(|webhook| (&webhook.receiver, webhook.has_full_room))
+                .collect();
+            for (receiver, has_full_room) in receivers {
+                let is_short = self.outbox.is_crowded_by(receiver, &room.name)
+                    || !has_full_room
+                        && matches!(notice, Notice::Published(..) | Notice::Unpublished(..));
+                self.outbox.push(
+                    receiver,
+                    QueuedEvent::new(at, if is_short { &name_only } else { &summary }, notice),
+                );
+            }
+        }
+    }
+}
+
+fn of_tracks<'a>(
+    publisher: &Participant,
+    tracks: impl IntoIterator<Item = &'a Arc<Track>>,
+    notice: fn(Identity, ParticipantSid, Arc<Track>) -> Notice,
+) -> Vec<Notice> {
+    let announced = tracks.into_iter().filter(|track| track.announced);
+    announced
+        .map(|track| {
+            notice(
+                publisher.identity.clone(),
+                publisher.sid.clone(),
+                Arc::clone(track),
+            )
+        })
+        .collect()
+}

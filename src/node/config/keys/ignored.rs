@@ -1,0 +1,156 @@
+//! LiveKit's keys that have no effect here, by the reason that the warning gives. A section stands for all its keys.
+
+const GROUPS: &[(&str, &[&str])] = &[
+    (
+        "the nodes agree among themselves and need nothing outside the cluster",
+        &[
+            "redis",
+            "room.create_room_enabled",
+            "room.create_room_timeout",
+            "room.create_room_attempts",
+            "node_selector",
+            "signal_relay",
+            "psrpc",
+            "node_stats",
+            "api",
+        ],
+    ),
+    (
+        "media needs only rtc.udp_port, and one port for each further shard; open those in the firewall",
+        &["rtc.port_range_start", "rtc.port_range_end"],
+    ),
+    (
+        "a node does not look for its public address; behind NAT, set rtc.node_ip",
+        &[
+            "rtc.use_external_ip",
+            "rtc.advertise_internal_ip",
+            "rtc.external_ip_only",
+            "rtc.skip_external_ip_validation",
+            "rtc.stun_servers",
+            "rtc.use_stun_port_as_ice",
+            "rtc.require_ipv4",
+        ],
+    ),
+    (
+        "choose addresses with bind_addresses and rtc.node_ip",
+        &["rtc.interfaces", "rtc.ips"],
+    ),
+    (
+        "a node is always an ICE-lite agent, and the client chooses the path",
+        &[
+            "rtc.use_ice_lite",
+            "rtc.use_mdns",
+            "rtc.allow_tcp_fallback",
+            "rtc.tcp_fallback_rtt_threshold",
+            "rtc.allow_udp_unstable_fallback",
+            "rtc.host_acceptance_min_wait",
+            "rtc.srflx_acceptance_min_wait",
+            "rtc.prflx_acceptance_min_wait",
+            "rtc.relay_acceptance_min_wait",
+        ],
+    ),
+    (
+        "an allocation needs no port of its own",
+        &["turn.relay_range_start", "turn.relay_range_end"],
+    ),
+    (
+        "events wait in the log, for up to a day and 64 MiB",
+        &["webhook.url_notifier", "webhook.resource_url_notifier"],
+    ),
+    (
+        "the key of this name in the section limit is used",
+        &[
+            "room.max_metadata_size",
+            "room.max_room_name_length",
+            "room.max_participant_identity_length",
+        ],
+    ),
+    (
+        "tokens of a removed participant are always revoked, for 30 days",
+        &["token_revocation"],
+    ),
+    (
+        "the worker with the least load gets a job; recording and HTTP endpoints are not supported",
+        &["agents"],
+    ),
+    (
+        "this limit is fixed, or is part of another",
+        &[
+            "limit.max_data_track_custom_encoding_length",
+            "turn.per_allocation_permission_limit",
+            "limit.max_lk_attributes_size",
+            "limit.max_data_tracks_per_participant",
+            "limit.max_agent_dispatches_per_room",
+        ],
+    ),
+    (
+        "logging.level takes a filter for each module, and repeated lines are limited",
+        &[
+            "logging.pion_level",
+            "logging.sample",
+            "logging.component_levels",
+            "logging.sample_initial",
+            "logging.sample_interval",
+            "logging.item_sample_seconds",
+            "logging.item_sample_initial",
+            "logging.item_sample_interval",
+        ],
+    ),
+    (
+        "it tunes a part of LiveKit's server that works differently here",
+        &[
+            "rtc.batch_io",
+            "rtc.packet_buffer_size",
+            "rtc.packet_buffer_size_video",
+            "rtc.packet_buffer_size_audio",
+            "rtc.pli_throttle",
+            "rtc.reconnect_on_publication_error",
+            "rtc.reconnect_on_subscription_error",
+            "rtc.reconnect_on_data_channel_error",
+            "rtc.data_channel_max_buffered_amount",
+            "rtc.datachannel_lossy_target_latency",
+            "rtc.datachannel_data_track_target_latency",
+            "rtc.forward_stats",
+            "rtc.enable_rtp_stream_restart_detection",
+            "rtc.strict_acks",
+            "room.update_batch_target_size",
+            "rtc.sctp_min_cwnd",
+            "rtc.sctp_fast_rtx_wnd",
+            "rtc.sctp_cwnd_ca_step",
+            "rtc.rtx_budget",
+        ],
+    ),
+    (
+        "not supported by this version",
+        &[
+            "debug_handler",
+            "debug_handler_port",
+            "rtc.enable_warp",
+            "rtc.congestion_control",
+            "audio",
+            "video",
+            "room.enabled_codecs",
+            "room.playout_delay",
+            "room.sync_streams",
+            "limit.num_tracks",
+            "limit.bytes_per_sec",
+            "limit.subscription_limit_video",
+            "limit.subscription_limit_audio",
+            "ingress",
+            "sip",
+            "metric",
+            "trace",
+            "prometheus.room_exclude_regex",
+            "webtransport",
+            "rtc.flexfec",
+            "limit.subscribe_pace_shadow_rates",
+        ],
+    ),
+];
+
+/// Each such key or section, with the reason.
+pub fn ignored() -> impl Iterator<Item = (&'static str, &'static str)> {
+    GROUPS
+        .iter()
+        .flat_map(|(because, paths)| paths.iter().map(|path| (*path, *because)))
+}

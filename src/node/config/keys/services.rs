@@ -1,0 +1,54 @@
+//! The keys `webhook.*`.
+
+use super::{Key, list, node};
+
+pub(super) const KEYS: &[Key] = &[
+    list(node(
+        "webhook.urls",
+        "list of URLs",
+        "none",
+        "Where events are posted. A URL gets its region's events while any node of the region names it.",
+    )),
+    node(
+        "webhook.api_key",
+        "text",
+        "the first of `keys`",
+        "The API key that signs the events.",
+    ),
+    node(
+        "webhook.allow_own_addresses",
+        "true or false",
+        "false (true in development)",
+        "Permit URLs that lead to this node itself, to loopback or to a link-local address.",
+    ),
+    node(
+        "webhook.block_private_addresses",
+        "true or false",
+        "false",
+        "Refuse URLs that lead to any private address.",
+    ),
+    list(node(
+        "webhook.blocked_cidrs",
+        "list of networks",
+        "none",
+        "Refuse URLs that lead into these networks.",
+    )),
+    list(node(
+        "webhook.allowed_cidrs",
+        "list of networks",
+        "none",
+        "Permit these networks, whatever the three keys above say.",
+    )),
+    list(node(
+        "webhook.filter_params.include_events",
+        "list of names",
+        "all",
+        "Post only these events.",
+    )),
+    list(node(
+        "webhook.filter_params.exclude_events",
+        "list of names",
+        "none",
+        "Without `include_events`: post all but these.",
+    )),
+];

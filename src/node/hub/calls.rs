@@ -1,0 +1,34 @@
+//! The `PerformRpc` calls of this node that wait for a participant's answer.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use flotilla_model::id::Identity;
+use tokio::sync::oneshot;
+
+type Waiting = HashMap<Identity, oneshot::Sender<Bytes>>;
+
+/// By their callers' identities, which only the called participant learns. API calls and sessions share it.
+#[derive(Default)]
+pub struct Calls(Mutex<Waiting>);
+
+impl Calls {
+    /// The packet that answers a call. Dropping the receiver gives the call up.
+    pub fn expect(&self, caller: Identity) -> oneshot::Receiver<Bytes> {
+        let ((answer, answered), mut all) = (oneshot::channel(), self.lock());
+        all.retain(|_, waiting| !waiting.is_closed());
+        all.insert(caller, answer);
+        answered
+    }
+
+    pub(super) fn answer(&self, caller: &Identity, packet: Bytes) {
+        if let Some(waiting) = self.lock().remove(caller) {
+            let _ = waiting.send(packet);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Waiting> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,116 @@
+//! Metrics of webhooks and agents. The gauges are of the whole region, and the same on each of its nodes.
+
+use flotilla_model::State;
+use flotilla_model::agent::JobPhase;
+use flotilla_model::id::UnixMillis;
+
+use super::{Counters, Gauges, Make};
+
+/// See the module's documentation.
+pub struct ServiceMetrics {
+    /// Attempts to post an event, by outcome.
+    pub webhook_posts: Counters,
+    /// Messages of workers that made no sense.
+    pub worker_discards: Counters,
+    outbox: Gauges,
+    agents: Gauges,
+}
+
+impl ServiceMetrics {
+    pub(super) fn new(make: &Make) -> Result<Self, prometheus::Error> {
+        Ok(Self {
+            webhook_posts: make.counters(
+                "flotilla_webhook_posts_total",
+                "Attempts to deliver an event",
+                &["outcome"],
+            )?,
+            worker_discards: make.counters(
+                "flotilla_worker_discards_total",
+                "Messages of workers that were not used",
+                &["reason"],
+            )?,
+            outbox: make.gauges(
+                "flotilla_webhook_outbox",
+                "Events that wait in this region",
+                &["what"],
+            )?,
+            agents: make.gauges(
+                "flotilla_agents",
+                "Workers, dispatches and jobs of this region",
+                &["what"],
+            )?,
+        })
+    }
+
+    /// Reads the gauges from a state.
+    pub fn observe(&self, now: UnixMillis, state: &State) {
+        let queues = || state.outbox.queues.values().map(|queue| &queue.events);
+        let oldest = queues()
+            .filter_map(|events| Some(events.values().next()?.at))
+            .min();
+        let dispatches = state
+            .rooms
+            .values()
+            .flat_map(|room| room.services.dispatches.values());
+        let own: Vec<_> = dispatches
+            .filter(|one| one.imported_from.is_none())
+            .collect();
+        let jobs = |counts: fn(&JobPhase) -> bool| {
+            own.iter()
+                .flat_map(|one| one.jobs.values())
+                .filter(|job| counts(&job.phase))
+                .count()
+        };
+        for (family, what, count) in [
+            (
+                &self.outbox,
+                "events",
+                queues().map(|events| events.len()).sum(),
+            ),
+            (&self.outbox, "bytes", state.outbox.bytes),
+            (&self.outbox, "dropped", state.outbox.dropped as usize),
+            (
+                &self.outbox,
+                "oldest_seconds",
+                oldest.map_or(0, |at| now.0.saturating_sub(at.0) as usize / 1000),
+            ),
+            (
+                &self.agents,
+                "workers",
+                state
+                    .agents
+                    .workers
+                    .values()
+                    .filter(|one| state.nodes.contains_key(&one.node))
+                    .count(),
+            ),
+            (
+                &self.agents,
+                "dispatches_without_jobs",
+                own.iter().filter(|one| one.jobs.is_empty()).count(),
+            ),
+            (
+                &self.agents,
+                "jobs_pending",
+                jobs(|phase| matches!(phase, JobPhase::Pending | JobPhase::Offered(_))),
+            ),
+            (
+                &self.agents,
+                "jobs_running",
+                jobs(|phase| matches!(phase, JobPhase::Running(_))),
+            ),
+            (
+                &self.agents,
+                "jobs_detached",
+                jobs(|phase| matches!(phase, JobPhase::Detached(_))),
+            ),
+            (
+                &self.agents,
+                "jobs_failed",
+                jobs(|phase| matches!(phase, JobPhase::Failed(_))),
+            ),
+        ] {
+            family.with_label_values(&[what]).set(count as i64);
+        }
+    }
+}

@@ -1,0 +1,407 @@
+//! One connection of an agent's worker: LiveKit's `WorkerMessage` and `ServerMessage`, and the jobs in the log.
+//!
+//! ```text
+//! state ─► follow ─► offers and terminations ─► worker
+//! worker ─► handle ─► Step::Propose ─► the log ─► its answer chooses the reply ─► worker
+//! ```
+//! The task for `/agent` in `flotilla-node` owns it. The log decides which worker gets which job.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use flotilla_model::State;
+use flotilla_model::agent::{
+    AgentCommand, AgentRequest, JOB_ATTRIBUTE, Job, JobKind, JobPhase, JobPlace, JobUpdate,
+    JobView, Load, Pool,
+};
+use flotilla_model::id::{DispatchId, JobId, UnixMillis, WorkerId};
+use flotilla_model::limit::NAME_BYTES_MAX;
+use flotilla_model::map::Map;
+use flotilla_model::permission::Permission;
+use livekit_protocol as proto;
+use proto::server_message::Message;
+use proto::worker_message::Message as Said;
+
+use crate::config::SessionConfig;
+use crate::convert;
+use crate::token::{self, Claims, VideoGrant};
+
+/// Lifetime of an agent's token, as with LiveKit.
+const TOKEN_LIFETIME_S: u64 = 3600;
+/// A load goes into the log when it has changed by this many percent.
+const LOAD_STEP: u8 = 5;
+/// Jobs that one `migrate_job` may name.
+const MIGRATED_MAX: usize = 10_000;
+
+/// Whether a token lets a worker register. Tokens that a node has issued to a participant do not.
+#[must_use]
+pub fn may_register(claims: &Claims) -> bool {
+    claims.video.as_ref().is_some_and(|video| video.agent)
+        && claims.rejoins.is_none()
+        && !claims.attributes.contains_key(JOB_ATTRIBUTE)
+}
+
+/// What the shell does for a worker's message.
+#[derive(Debug)]
+pub enum Step {
+    /// Send this.
+    Send(Box<Message>),
+    /// Propose this, then send the reply that fits the log's answer.
+    Propose {
+        /// The change.
+        command: AgentCommand,
+        /// If it is applied.
+        applied: Option<Box<Message>>,
+        /// If it is refused.
+        refused: Option<Box<Message>>,
+    },
+    /// Count a message that makes no sense, for this reason.
+    Discard(&'static str),
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct WorkerSession {
+    /// Its id in the log.
+    pub id: WorkerId,
+    /// Its pool.
+    pub pool: Pool,
+    config: Arc<SessionConfig>,
+    /// The key of the worker's own token signs those of its agents.
+    api_key: String,
+    permission: Permission,
+    load: Load,
+    /// Its jobs as of the last [`Self::follow`].
+    assigned: Map<JobId, JobPlace>,
+    /// When each of them was offered.
+    offered: BTreeMap<JobId, UnixMillis>,
+}
+
+impl WorkerSession {
+    /// Takes a worker's first message.
+    ///
+    /// # Errors
+    /// Why that is no registration.
+    pub fn register(
+        id: WorkerId,
+        claims: &Claims,
+        config: Arc<SessionConfig>,
+        first: proto::WorkerMessage,
+    ) -> Result<Self, &'static str> {
+        let Some(Said::Register(asked)) = first.message else {
+            return Err("the first message must be a registration");
+        };
+        let kind = [JobKind::Room, JobKind::Publisher, JobKind::Participant]
+            .into_iter()
+            .find(|kind| *kind as i32 == asked.r#type);
+        let everything = Permission {
+            can_update_metadata: true,
+            ..Claims::default().permission()
+        };
+        Ok(Self {
+            id,
+            pool: Pool {
+                agent_name: asked.agent_name,
+                deployment: asked.deployment,
+                namespace: asked.namespace.unwrap_or_default(),
+                kind: kind.ok_or("the job type is not known")?,
+            },
+            config,
+            api_key: claims.iss.clone(),
+            permission: Permission {
+                agent: true,
+                ..asked
+                    .allowed_permissions
+                    .as_ref()
+                    .map_or(everything, convert::permission)
+            },
+            load: Load::default(),
+            assigned: Map::new(),
+            offered: BTreeMap::new(),
+        })
+    }
+
+    /// The answer to the registration, once the log has the worker.
+    #[must_use]
+    pub fn registered(&self) -> Message {
+        Message::Register(proto::RegisterWorkerResponse {
+            worker_id: self.id.to_string(),
+            server_info: Some(convert::server_info(&self.config)),
+            endpoint_settings: None,
+        })
+    }
+
+    /// Whether [`Self::follow`] may have something to send. Costs a look-up.
+    #[must_use]
+    pub fn has_news(&self, state: &State) -> bool {
+        let assigned = state.agents.assignments.get(&self.id);
+        assigned.map_or(!self.assigned.is_empty(), |all| {
+            !all.shares_all_with(&self.assigned)
+        })
+    }
+
+    /// Offers the worker its new jobs, and ends those that it no longer has.
+    pub fn follow(&mut self, state: &State) -> Vec<Message> {
+        let assigned = state
+            .agents
+            .assignments
+            .get(&self.id)
+            .cloned()
+            .unwrap_or_default();
+        // A job that the log still has was declined, or has moved to the worker's next connection.
+        let ended = self
+            .assigned
+            .keys()
+            .filter(|id| !assigned.contains_key(*id) && state.job(id).is_none());
+        let mut messages: Vec<_> = ended.map(termination).collect();
+        self.offered.retain(|id, _| assigned.contains_key(id));
+        for (id, view) in assigned
+            .iter()
+            .filter_map(|(id, place)| Some((id, state.job_at(place)?)))
+        {
+            let at = view.job.updated_at;
+            if matches!(view.job.phase, JobPhase::Offered(_))
+                && self.offered.insert(id.clone(), at) != Some(at)
+            {
+                let job = Some(job_in_room(view, &self.config));
+                messages.push(Message::Availability(proto::AvailabilityRequest {
+                    job,
+                    resuming: view.job.attempt > 1,
+                }));
+            }
+        }
+        self.assigned = assigned;
+        messages
+    }
+
+    /// Takes a message after the first.
+    pub fn handle(
+        &mut self,
+        now: UnixMillis,
+        state: &State,
+        message: proto::WorkerMessage,
+    ) -> Vec<Step> {
+        let step = match message.message {
+            Some(Said::Ping(ping)) => {
+                let pong = proto::WorkerPong {
+                    last_timestamp: ping.timestamp,
+                    timestamp: convert::millis(now),
+                };
+                Some(Step::Send(Box::new(Message::Pong(pong))))
+            }
+            Some(Said::UpdateWorker(status)) => self.take_status(&status),
+            Some(Said::Availability(answer)) => Some(
+                self.take_answer(now, state, answer)
+                    .unwrap_or(Step::Discard("late_answer")),
+            ),
+            Some(Said::UpdateJob(report)) => {
+                let update = match report.status() {
+                    proto::JobStatus::JsPending | proto::JobStatus::JsRunning => JobUpdate::Running,
+                    proto::JobStatus::JsSuccess => JobUpdate::Succeeded,
+                    proto::JobStatus::JsFailed => JobUpdate::Failed(
+                        report.error[..report.error.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
+                    ),
+                };
+                self.report(state, report.job_id.into(), update)
+            }
+            Some(Said::MigrateJob(jobs)) => {
+                let ids = jobs.job_ids.into_iter().take(MIGRATED_MAX);
+                return ids
+                    .filter_map(|id| self.report(state, id.into(), JobUpdate::Running))
+                    .collect();
+            }
+            Some(Said::Register(_) | Said::SimulateJob(_)) | None => {
+                Some(Step::Discard("unsupported"))
+            }
+        };
+        step.into_iter().collect()
+    }
+
+    /// The change that brings the log up to the worker's last status, if that is worth an entry.
+    #[must_use]
+    pub fn load_update(&self, state: &State) -> Option<AgentCommand> {
+        let (known, load) = (state.agents.workers.get(&self.id)?.load, self.load);
+        let differs = (known.is_full, known.jobs) != (load.is_full, load.jobs)
+            || known.percent.abs_diff(load.percent) >= LOAD_STEP;
+        differs.then(|| AgentCommand::SetLoad(self.id.clone(), load))
+    }
+
+    /// A worker with a load outside 0 to 1 is asked last.
+    fn take_status(&mut self, status: &proto::UpdateWorkerStatus) -> Option<Step> {
+        let is_sound = (0.0..=1.0).contains(&status.load);
+        let is_full = status.status.map_or(self.load.is_full, |status| {
+            status != proto::WorkerStatus::WsAvailable as i32
+        });
+        self.load = Load {
+            percent: if is_sound {
+                (status.load * 100.0).round() as u8
+            } else {
+                100
+            },
+            jobs: self.assigned.len() as u32,
+            is_full: is_full || status.draining,
+        };
+        (!is_sound).then_some(Step::Discard("bad_load"))
+    }
+
+    fn take_answer(
+        &self,
+        now: UnixMillis,
+        state: &State,
+        mut answer: proto::AvailabilityResponse,
+    ) -> Option<Step> {
+        let id = JobId(answer.job_id.clone());
+        let view = state
+            .job(&id)
+            .filter(|view| view.job.phase == JobPhase::Offered(self.id.clone()))?;
+        if answer.participant_identity.is_empty() {
+            answer.participant_identity = format!("agent-{id}");
+        }
+        let (update, applied) = if answer.terminate {
+            (JobUpdate::Succeeded, None)
+        } else if answer.available {
+            (
+                JobUpdate::Accepted(answer.participant_identity.clone().into()),
+                self.assignment(now, view, answer),
+            )
+        } else {
+            (JobUpdate::Declined, None)
+        };
+        Some(Step::Propose {
+            command: AgentCommand::UpdateJob(self.id.clone(), id, update),
+            applied,
+            refused: None,
+        })
+    }
+
+    fn assignment(
+        &self,
+        now: UnixMillis,
+        view: JobView<'_>,
+        answer: proto::AvailabilityResponse,
+    ) -> Option<Box<Message>> {
+        let job = Job {
+            phase: JobPhase::Running(self.id.clone()),
+            identity: answer.participant_identity.clone().into(),
+            ..view.job.clone()
+        };
+        let own = [
+            ("lk.agent_name", self.pool.agent_name.clone()),
+            (JOB_ATTRIBUTE, format!("{}:{}", job.id(), job.attempt)),
+        ];
+        let mut claims = Claims {
+            sub: answer.participant_identity,
+            name: answer.participant_name,
+            kind: "agent".to_owned(),
+            metadata: answer.participant_metadata,
+            attributes: answer
+                .participant_attributes
+                .into_iter()
+                .chain(own.map(|(key, value)| (key.to_owned(), value)))
+                .collect(),
+            video: Some(VideoGrant {
+                room_join: true,
+                room: view.room.name.to_string(),
+                ..VideoGrant::default()
+            }),
+            ..Claims::valid_for(now, TOKEN_LIFETIME_S)
+        };
+        claims.set_permission(&self.permission);
+        Some(Box::new(Message::Assignment(proto::JobAssignment {
+            job: Some(job_in_room(JobView { job: &job, ..view }, &self.config)),
+            url: None,
+            token: token::create(
+                claims,
+                &self.api_key,
+                self.config.keys.secret(&self.api_key)?,
+            )
+            .ok()?,
+        })))
+    }
+
+    /// A worker that runs an attempt which is over is told to end it.
+    fn report(&self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
+        let runs = update == JobUpdate::Running;
+        let refused = runs.then(|| Box::new(termination(&id)));
+        let Some(JobView { job, .. }) = state.job(&id) else {
+            return refused.map(Step::Send);
+        };
+        let is_known = runs && job.due.is_none() && job.phase == JobPhase::Running(self.id.clone());
+        (!is_known).then(|| Step::Propose {
+            command: AgentCommand::UpdateJob(self.id.clone(), id, update),
+            applied: None,
+            refused,
+        })
+    }
+}
+
+fn termination(id: &JobId) -> Message {
+    Message::Termination(proto::JobTermination {
+        job_id: id.to_string(),
+    })
+}
+
+/// A job with the present state of its room and participant.
+pub(crate) fn job_in_room(view: JobView<'_>, config: &SessionConfig) -> proto::Job {
+    let room = convert::room(view.room, &config.enabled_codecs);
+    let mut job = job_info(
+        Some(room),
+        (view.dispatch_id, &view.dispatch.request),
+        view.job,
+    );
+    job.participant = view
+        .room
+        .target_of(view.job)
+        .map(|one| convert::participant_info(one))
+        .or(job.participant);
+    job
+}
+
+#[expect(deprecated, reason = "older workers have namespaces")]
+pub(crate) fn job_info(
+    room: Option<proto::Room>,
+    (dispatch, request): (&DispatchId, &AgentRequest),
+    job: &Job,
+) -> proto::Job {
+    let (status, error) = match &job.phase {
+        JobPhase::Pending | JobPhase::Offered(_) => (proto::JobStatus::JsPending, ""),
+        JobPhase::Running(_) | JobPhase::Detached(_) => (proto::JobStatus::JsRunning, ""),
+        JobPhase::Succeeded => (proto::JobStatus::JsSuccess, ""),
+        JobPhase::Failed(error) => (proto::JobStatus::JsFailed, error.as_str()),
+    };
+    proto::Job {
+        id: job.id().0,
+        dispatch_id: dispatch.to_string(),
+        r#type: job.pool.kind as i32,
+        room,
+        participant: job
+            .target
+            .as_ref()
+            .map(|(identity, sid)| convert::named_info(identity, sid)),
+        namespace: job.pool.namespace.clone(),
+        metadata: request.metadata.clone(),
+        agent_name: request.agent_name.clone(),
+        deployment: request.deployment.clone(),
+        attributes: request.attributes.clone().into_iter().collect(),
+        state: Some(proto::JobState {
+            status: status as i32,
+            error: error.to_owned(),
+            started_at: nanos(job.started_at),
+            ended_at: if job.has_ended() {
+                nanos(job.updated_at)
+            } else {
+                0
+            },
+            updated_at: nanos(job.updated_at),
+            participant_identity: job.identity.to_string(),
+            worker_id: job.worker().map(ToString::to_string).unwrap_or_default(),
+            agent_id: String::new(),
+        }),
+        ..proto::Job::default()
+    }
+}
+
+/// Times of jobs and dispatches are nanoseconds since 1970.
+pub(crate) fn nanos(at: UnixMillis) -> i64 {
+    convert::millis(at).saturating_mul(1_000_000)
+}

@@ -1,0 +1,128 @@
+//! `PerformRpc`: a backend calls a method that a participant has registered.
+//!
+//! The request is a data packet from a made-up identity that names the calling node. The client answers to that
+//! identity, so the participant's node knows where to send the answer. Source: LiveKit's `RpcRequest`, version 1.
+
+use std::time::Duration;
+
+use flotilla_model::id::{Identity, NodeId, RoomName};
+use livekit_protocol as proto;
+use prost::Message as _;
+use proto::data_packet::Value;
+
+use super::{ApiError, ApiRequest, Call, Code, Format, check, identity};
+use crate::data::{DataOut, content};
+use crate::id_source::IdSource;
+use crate::media::Channel;
+
+const CALLER_PREFIX: &str = "server-rpc:";
+/// LiveKit's limit of a payload.
+const PAYLOAD_BYTES_MAX: usize = 15 * 1024;
+const TIMEOUT_MS_DEFAULT: u32 = 15_000;
+const TIMEOUT_MS_MAX: u32 = 300_000;
+/// `RpcError.code` of a method that is not registered.
+const UNSUPPORTED_METHOD: u32 = 1400;
+
+/// One call.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Rpc {
+    format: Format,
+    /// The participant's room.
+    pub room: RoomName,
+    /// The participant.
+    pub callee: Identity,
+    /// The identity that the answer is sent to.
+    pub caller: Identity,
+    /// How long to wait for it.
+    pub timeout: Duration,
+    /// The request.
+    pub message: DataOut,
+}
+
+/// The node and the call that a client's message answers, if it answers a backend.
+#[must_use]
+pub fn caller_of(content: u32, destination: Option<&str>) -> Option<(NodeId, Identity)> {
+    let caller = destination.filter(|_| content == content::RPC_RESPONSE)?;
+    let (node, _) = caller.strip_prefix(CALLER_PREFIX)?.split_once(':')?;
+    Some((NodeId(node.parse().ok()?), caller.into()))
+}
+
+pub(super) fn perform(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+    let asked: proto::PerformRpcRequest = request.read()?;
+    let (room, callee) = (
+        request.require_admin(&asked.room)?,
+        identity(&asked.destination_identity)?,
+    );
+    check("payload size", asked.payload.len(), PAYLOAD_BYTES_MAX)?;
+    check("method name length", asked.method.len(), PAYLOAD_BYTES_MAX)?;
+    let response_timeout_ms = match asked.response_timeout_ms {
+        0 => TIMEOUT_MS_DEFAULT,
+        given => given.min(TIMEOUT_MS_MAX),
+    };
+    let id = format!("{:032x}", ids.request().0);
+    let caller = format!("{CALLER_PREFIX}{}:{id}", request.config.node.0);
+    let packet = proto::DataPacket {
+        participant_identity: caller.clone(),
+        value: Some(Value::RpcRequest(proto::RpcRequest {
+            id,
+            method: asked.method,
+            payload: asked.payload,
+            response_timeout_ms,
+            version: 1,
+            compressed_payload: Vec::new(),
+        })),
+        ..proto::DataPacket::default()
+    };
+    let message = DataOut {
+        from: "".into(),
+        from_identity: caller.clone().into(),
+        channel: Channel::Reliable,
+        destinations: vec![callee.clone()],
+        sequence: 0,
+        content: content::RPC_REQUEST,
+        payload: packet.encode_to_vec().into(),
+    };
+    let timeout = Duration::from_millis(response_timeout_ms.into());
+    Ok(Call::Rpc(Rpc {
+        format: request.format,
+        room,
+        callee,
+        caller: caller.into(),
+        timeout,
+        message,
+    }))
+}
+
+impl Rpc {
+    /// The response from the client's packet.
+    ///
+    /// # Errors
+    /// The client's. Its code and data are in `meta`.
+    pub fn finish(&self, packet: &[u8]) -> Result<Vec<u8>, ApiError> {
+        use proto::rpc_response::Value::{CompressedPayload, Error, Payload};
+        let unreadable =
+            || ApiError::new(Code::Internal, "the participant's answer cannot be read");
+        let Ok(Some(Value::RpcResponse(response))) =
+            proto::DataPacket::decode(packet).map(|packet| packet.value)
+        else {
+            return Err(unreadable());
+        };
+        match response.value.unwrap_or(Payload(String::new())) {
+            Payload(payload) => Ok(self.format.write(&proto::PerformRpcResponse { payload })),
+            CompressedPayload(_) => Err(unreadable()),
+            Error(error) => Err(ApiError {
+                code: if error.code == UNSUPPORTED_METHOD {
+                    Code::InvalidArgument
+                } else {
+                    Code::Internal
+                },
+                msg: format!("RpcError {}: {}", error.code, error.message),
+                meta: [
+                    ("rpc_code", error.code.to_string()),
+                    ("rpc_data", error.data),
+                ]
+                .into(),
+            }),
+        }
+    }
+}

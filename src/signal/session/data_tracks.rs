@@ -1,0 +1,342 @@
+//! Data tracks: streams of frames on the lossy channel `_data_track`.
+//!
+//! Tracks, subscriptions and handles are in the log, so they survive a takeover. The session proposes
+//! what the client asks for, and tells it what the room then shows. In a packet only the handle is rewritten.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use flotilla_model::command::Command;
+use flotilla_model::extension::{DataTrack, ExtensionChange};
+use flotilla_model::id::{Identity, TrackSid};
+use flotilla_model::participant::Participant;
+use livekit_protocol as proto;
+use prost::Message as _;
+use proto::data_track_subscriber_handles::PublishedDataTrack;
+use proto::request_response::{Reason, Request};
+use proto::signal_response::Message;
+
+use super::Output;
+use super::core::Core;
+use super::live::Live;
+use super::proposals::Purpose;
+use crate::convert::data_track_info;
+use crate::data::{DataOut, TRACK_HANDLE};
+use crate::media::Channel;
+
+/// LiveKit's limit.
+const NAME_BYTES_MAX: usize = 256;
+
+/// What the client has been told.
+#[derive(Debug)]
+pub(super) struct DataTracks {
+    published: BTreeMap<u16, Arc<DataTrack>>,
+    handles: BTreeMap<u16, TrackSid>,
+    /// Tracks that the session has asked for by itself, and that the log does not show yet.
+    asked: BTreeSet<TrackSid>,
+}
+
+impl DataTracks {
+    pub(super) fn of(me: &Participant) -> Self {
+        Self {
+            published: me.extension.data_tracks.clone(),
+            handles: BTreeMap::new(),
+            asked: BTreeSet::new(),
+        }
+    }
+}
+
+impl Live {
+    pub(super) fn publish_data_track(
+        &self,
+        core: &mut Core,
+        asked: proto::PublishDataTrackRequest,
+    ) {
+        let request = Request::PublishDataTrack(asked.clone());
+        let handle = match self.check_data_track(core, &asked) {
+            Ok(handle) => handle,
+            Err((reason, text)) => return core.respond(0, reason, text, Some(request)),
+        };
+        let info = proto::DataTrackInfo {
+            pub_handle: asked.pub_handle,
+            sid: core.ids.sid("DTR_"),
+            name: asked.name,
+            encryption: asked.encryption,
+            frame_encoding: asked.frame_encoding,
+            schema: asked.schema,
+        };
+        let track = DataTrack {
+            info: info.encode_to_vec(),
+            sid: info.sid.into(),
+            name: info.name,
+        };
+        request_change(
+            core,
+            ExtensionChange::PublishData(handle, Arc::new(track)),
+            request,
+        );
+    }
+
+    fn check_data_track(
+        &self,
+        core: &Core,
+        asked: &proto::PublishDataTrackRequest,
+    ) -> Result<u16, (Reason, &'static str)> {
+        // With a change under way, such as the end of a track of this name, the log decides.
+        let own = self
+            .me
+            .extension
+            .data_tracks
+            .iter()
+            .filter(|_| core.proposals.is_empty());
+        let own: BTreeMap<_, _> = own.map(|(handle, track)| (*handle, &track.name)).collect();
+        let handle = u16::try_from(asked.pub_handle).unwrap_or(0);
+        let refusals = [
+            (
+                !core.config.data_tracks,
+                Reason::NotAllowed,
+                "data tracks are not enabled",
+            ),
+            (
+                !self.me.permission.can_publish_data,
+                Reason::NotAllowed,
+                "may not publish data",
+            ),
+            (
+                handle == 0,
+                Reason::InvalidHandle,
+                "a handle is a number from 1 to 65535",
+            ),
+            (
+                !(1..=NAME_BYTES_MAX).contains(&asked.name.len()),
+                Reason::InvalidName,
+                "a name has 1 to 256 bytes",
+            ),
+            (
+                asked.encoded_len() > 4 * NAME_BYTES_MAX,
+                Reason::InvalidRequest,
+                "the description is too long",
+            ),
+            (
+                own.contains_key(&handle),
+                Reason::DuplicateHandle,
+                "another data track has this handle",
+            ),
+            (
+                own.values().any(|name| **name == asked.name),
+                Reason::DuplicateName,
+                "another data track has this name",
+            ),
+        ];
+        refusals
+            .into_iter()
+            .find(|(applies, ..)| *applies)
+            .map_or(Ok(handle), |(_, reason, text)| Err((reason, text)))
+    }
+
+    pub(super) fn update_data_subscription(
+        &self,
+        core: &mut Core,
+        asked: &proto::UpdateDataSubscription,
+    ) {
+        let wishes: BTreeMap<_, _> = asked
+            .updates
+            .iter()
+            .map(|one| (one.track_sid.as_str(), one.subscribe))
+            .collect();
+        let named = self.data_tracks_of_others().filter_map(|(publisher, sid)| {
+            Some((sid.clone(), (publisher.clone(), *wishes.get(sid.as_str())?)))
+        });
+        subscribe(core, named.collect());
+    }
+
+    fn data_tracks_of_others(&self) -> impl Iterator<Item = (&Identity, &TrackSid)> {
+        let others = self
+            .room
+            .participants
+            .values()
+            .filter(|one| one.sid != self.me.sid);
+        others.flat_map(|one| {
+            one.extension
+                .data_tracks
+                .values()
+                .map(|track| (&one.identity, &track.sid))
+        })
+    }
+
+    /// After a resume: repeats what the client may have missed, and takes what the log may have missed.
+    pub(super) fn sync_data_tracks(&mut self, core: &mut Core, state: &proto::SyncState) {
+        let known: BTreeSet<_> = state
+            .publish_data_tracks
+            .iter()
+            .filter_map(|one| Some(one.info.as_ref()?.sid.as_str()))
+            .collect();
+        self.data_tracks
+            .published
+            .retain(|_, track| known.contains(track.sid.as_str()));
+        self.data_tracks.handles.clear();
+        if let Some(mut asked) = state.data_subscription.clone() {
+            let known = &self.me.extension.data_subscriptions;
+            asked.updates.retain(|one| {
+                one.subscribe
+                    != known
+                        .get(&one.track_sid.as_str().into())
+                        .is_some_and(|known| known.handle.is_some())
+            });
+            self.update_data_subscription(core, &asked);
+        }
+    }
+
+    /// Tells the client what has changed in its data tracks and subscriptions.
+    pub(super) fn follow_data_tracks(&mut self, core: &mut Core) {
+        let (room, me) = (Arc::clone(&self.room), Arc::clone(&self.me));
+        let (own, subscriptions) = (&me.extension.data_tracks, &me.extension.data_subscriptions);
+        if self.data_tracks.published != *own {
+            let told = std::mem::replace(&mut self.data_tracks.published, own.clone());
+            for (_, track) in told
+                .iter()
+                .filter(|(handle, track)| own.get(handle) != Some(track))
+            {
+                core.reply(Message::UnpublishDataTrackResponse(
+                    proto::UnpublishDataTrackResponse {
+                        info: data_track_info(track),
+                    },
+                ));
+            }
+            for (_, track) in own
+                .iter()
+                .filter(|(handle, track)| told.get(handle) != Some(track))
+            {
+                core.reply(Message::PublishDataTrackResponse(
+                    proto::PublishDataTrackResponse {
+                        info: data_track_info(track),
+                    },
+                ));
+            }
+        }
+        if me.extension.wants_all_data {
+            let unknown = self
+                .data_tracks_of_others()
+                .filter(|(_, sid)| !subscriptions.contains_key(sid));
+            let mut new: BTreeMap<_, _> = unknown
+                .map(|(publisher, sid)| (sid.clone(), (publisher.clone(), true)))
+                .collect();
+            let asked =
+                std::mem::replace(&mut self.data_tracks.asked, new.keys().cloned().collect());
+            new.retain(|sid, _| !asked.contains(sid));
+            subscribe(core, new);
+        }
+        let received = subscriptions.iter().filter_map(|(sid, subscription)| {
+            let publisher = room
+                .participants
+                .get(&subscription.publisher)
+                .filter(|one| one.has_data_track(sid))?;
+            Some((me.data_handle(publisher, sid)?, sid, publisher))
+        });
+        let handles = received
+            .clone()
+            .map(|(handle, sid, _)| (handle, sid.clone()))
+            .collect();
+        if self.data_tracks.handles != handles {
+            self.data_tracks.handles = handles;
+            let named = received.map(|(handle, sid, publisher)| {
+                self.ensure_told(core, publisher);
+                let track = PublishedDataTrack {
+                    publisher_identity: publisher.identity.to_string(),
+                    publisher_sid: publisher.sid.to_string(),
+                    track_sid: sid.to_string(),
+                };
+                (handle.into(), track)
+            });
+            let sub_handles = named.collect();
+            core.reply(Message::DataTrackSubscriberHandles(
+                proto::DataTrackSubscriberHandles { sub_handles },
+            ));
+        }
+    }
+
+    /// Passes a packet of the client on to the room.
+    pub(super) fn send_track_packet(&self, core: &mut Core, packet: &[u8]) {
+        let message = DataOut {
+            from: self.me.sid.clone(),
+            from_identity: self.me.identity.clone(),
+            channel: Channel::DataTrack,
+            destinations: Vec::new(),
+            sequence: 0,
+            content: 0,
+            payload: packet.to_vec().into(),
+        };
+        match message.data_track(&self.room) {
+            Some(_) => core.output(Output::Data(Arc::new(message))),
+            None => core.discards.refused_data += 1,
+        }
+    }
+
+    /// Another participant's packet with this client's handle; `None` if the client is not to have it.
+    pub(super) fn track_packet_for_client(&self, message: &DataOut) -> Option<Vec<u8>> {
+        let (publisher, track) = message.data_track(&self.room)?;
+        let handle = self.me.data_handle(publisher, track)?;
+        let mut packet = message.payload.to_vec();
+        packet
+            .get_mut(TRACK_HANDLE)?
+            .copy_from_slice(&handle.to_be_bytes());
+        Some(packet)
+    }
+}
+
+pub(super) fn unpublish(core: &mut Core, asked: proto::UnpublishDataTrackRequest) {
+    let change = ExtensionChange::UnpublishData(asked.pub_handle.try_into().unwrap_or(0));
+    request_change(core, change, Request::UnpublishDataTrack(asked));
+}
+
+fn request_change(core: &mut Core, change: ExtensionChange, request: Request) {
+    if !propose(
+        core,
+        change,
+        Purpose::DataTrack(Some(Box::new(request.clone()))),
+    ) {
+        core.respond(
+            0,
+            Reason::LimitExceeded,
+            "too many changes at once",
+            Some(request),
+        );
+    }
+}
+
+fn subscribe(core: &mut Core, tracks: BTreeMap<TrackSid, (Identity, bool)>) {
+    if tracks.is_empty() {
+        return;
+    }
+    let request = core.ids.request();
+    if let Some(Command::Extend { change, .. }) = core
+        .proposals
+        .waiting_mut(&Purpose::DataSubscriptions, request)
+        && let ExtensionChange::SubscribeData(waiting) = &mut **change
+    {
+        waiting.extend(tracks);
+    } else {
+        propose(
+            core,
+            ExtensionChange::SubscribeData(tracks),
+            Purpose::DataSubscriptions,
+        );
+    }
+}
+
+pub(super) fn propose(core: &mut Core, change: ExtensionChange, purpose: Purpose) -> bool {
+    let (room, identity, sid) = (
+        core.room.clone(),
+        core.identity.clone(),
+        Some(core.sid.clone()),
+    );
+    core.propose(
+        Command::Extend {
+            room,
+            identity,
+            sid,
+            change: Box::new(change),
+        },
+        purpose,
+    )
+}

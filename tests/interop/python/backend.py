@@ -1,0 +1,71 @@
+"""What an application has besides its clients: tokens, calls of the server API, and a receiver of webhooks."""
+
+import asyncio
+import contextlib
+import os
+import time
+
+import jwt
+from aiohttp import web
+from livekit import api
+from media import KEY, SECRET, until
+
+# How often each test of a kill repeats it. `make kills` sets 50.
+ROUNDS = int(os.environ.get("KILL_ROUNDS", "1"))
+
+
+def signed(**claims):
+    now = int(time.time())
+    return jwt.encode({"iss": KEY, "nbf": now, "exp": now + 3600, **claims}, SECRET)
+
+
+def join_token(room, identity, **claims):
+    return signed(sub=identity, video={"roomJoin": True, "room": room}, **claims)
+
+
+def server_api(url):
+    return api.LiveKitAPI(url, KEY, SECRET)
+
+
+async def restart(cluster, number):
+    """Starts a killed node, and waits until it serves."""
+    cluster.node(number).start()
+    await asyncio.to_thread(cluster.wait, cluster.node(number).healthy, 30, f"node {number} is healthy again")
+
+
+class Receiver:
+    """Checks signatures with LiveKit's SDK. `answer` may return another response for a request and its event."""
+
+    def __init__(self):
+        self.events, self.posts = {}, 0
+        self.answer = None
+
+    async def take(self, request):
+        assert request.content_type == "application/webhook+json"
+        check = api.WebhookReceiver(api.TokenVerifier(KEY, SECRET))
+        event = check.receive(await request.text(), request.headers["Authorization"])
+        if self.answer and (other := await self.answer(request, event)) is not None:
+            return other
+        self.posts += 1
+        assert self.events.setdefault((request.path, event.id), event) == event
+        return web.Response()
+
+    def of(self, room, path="/"):
+        """A room's events in the order of their first arrival."""
+        return [event for (at, _), event in self.events.items() if (at, event.room.name) == (path, room)]
+
+    def names(self, room, path="/"):
+        return [event.event for event in self.of(room, path)]
+
+    async def has(self, name, room, path="/"):
+        await until(lambda: name in self.names(room, path), 40, f"{name} of {room} at {path}")
+
+    @contextlib.asynccontextmanager
+    async def at(self, port, tls=None):
+        runner = web.ServerRunner(web.Server(self.take, handler_cancellation=True), shutdown_timeout=0.1)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", port, ssl_context=tls).start()
+        try:
+            yield self
+        finally:
+            await runner.cleanup()

@@ -1,0 +1,205 @@
+"""Agents: a worker of `livekit-agents` through the deaths of nodes and workers, and workers that misbehave."""
+
+import asyncio
+import contextlib
+import json
+import os
+import pathlib
+import signal
+import statistics
+import sys
+import time
+
+import aiohttp
+import pytest
+from backend import ROUNDS, Receiver, join_token, restart, server_api, signed
+from balancer import Balancer
+from cluster import Cluster, free_port
+from livekit import api
+from livekit.protocol import agent
+from media import Client, together, token, until
+
+PORT = free_port()
+# It needs another version of the package `livekit` than the tests.
+PYTHON = pathlib.Path(sys.prefix) / "agents/bin/python"
+
+
+@pytest.fixture(scope="module")
+def site():
+    webhook = {"urls": [f"http://127.0.0.1:{PORT}"], "allow_own_addresses": True}
+    with Cluster.running(settings={"webhook": webhook}) as cluster:
+        yield cluster
+
+
+class Worker:
+    """A process of worker.py, with the processes of its jobs."""
+
+    @contextlib.asynccontextmanager
+    async def running(self, url, name):
+        self.lines = []
+        program = pathlib.Path(__file__).with_name("worker.py")
+        self.process = await asyncio.create_subprocess_exec(
+            PYTHON, program, url, name, stdout=asyncio.subprocess.PIPE, start_new_session=True
+        )
+        reading = asyncio.create_task(self.read())
+        try:
+            await until(lambda: self.said("registered"), 90, "the worker registers")
+            yield self
+        finally:
+            self.kill()
+            await asyncio.gather(reading, self.process.wait())
+
+    async def read(self):
+        async for line in self.process.stdout:
+            self.lines.append(json.loads(line))
+
+    def said(self, name, room=None):
+        return [line for line in self.lines if (line["name"], line.get("room")) == (name, room)]
+
+    def kill(self):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+
+@contextlib.asynccontextmanager
+async def call(url, room, **dispatch):
+    """A participant with a tone. Its token asks for an agent, if one is described."""
+    jwt = join_token(room, "anna", roomConfig={"agents": [dispatch] if dispatch else []})
+    async with together(Client(url, room, "anna", jwt=jwt)) as (anna,), server_api(url) as server:
+        await anna.publish_tone(440)
+        yield anna, server
+        await server.room.delete_room(api.DeleteRoomRequest(room=room))
+
+
+async def answered(anna, worker):
+    """Waits for fresh sound of the worker's only job in the room, and returns that job's first line."""
+    (job,) = await until(lambda: worker.said("began", anna.room_name), 60, "the job begins")
+    anna.pitches.clear()
+    await until(lambda: anna.hears(f"agent-{job['job']}", 880), 60, "the agent answers")
+    assert list(anna.room.remote_participants) == [f"agent-{job['job']}"]
+    return job
+
+
+def tell(what, seconds):
+    print(f"{len(seconds)} {what} after {statistics.median(seconds):.1f} s, at worst {max(seconds):.1f} s")
+
+
+def test_an_agent_answers_and_keeps_its_job_when_its_node_is_killed(site, room):
+    async def scenario():
+        front, pauses = Balancer([node.port for node in site.nodes]), []
+        await front.start()
+        async with Receiver().at(PORT) as hooks, Worker().running(front.url, "octave") as worker:
+            for name in [f"{room}-{number}" for number in range(ROUNDS)]:
+                holder = int(worker.said("registered")[-1]["node"][-1])
+                async with call(site.url(holder % 3 + 1), name) as (anna, server):
+                    asked = {"metadata": "hello", "attributes": {"tone": "high"}}
+                    request = api.CreateAgentDispatchRequest(room=name, agent_name="octave", **asked)
+                    dispatch = await server.agent_dispatch.create_dispatch(request)
+                    job = await answered(anna, worker)
+                    assert asked.items() <= job.items()
+
+                    async def connection():
+                        (listed,) = (await server.agent_dispatch.get_dispatch(dispatch.id, name)).state.jobs
+                        assert (listed.id, listed.state.status) == (job["job"], agent.JS_RUNNING)
+                        return listed.state.worker_id
+
+                    former, killed_at = await connection(), time.monotonic()
+                    site.node(holder).kill()
+                    async with asyncio.timeout(40):
+                        while await connection() == former:
+                            await asyncio.sleep(0.05)
+                    pauses.append(time.monotonic() - killed_at)
+                    await restart(site, holder)
+                    assert await answered(anna, worker) == job and not anna.named("participant_disconnected")
+                    await server.agent_dispatch.delete_dispatch(dispatch.id, name)
+                    await until(lambda: worker.said("ended", name), 30, "the job ends with its dispatch")
+                    assert not await server.agent_dispatch.list_dispatch(name)
+                await hooks.has("room_finished", name)
+                told = [event.event for event in hooks.of(name) if event.job.id == job["job"]]
+                assert told == ["agent_job_pending", "agent_job_started", "agent_job_ended"]
+        tell("kills of the worker's node: the worker has its job again", pauses)
+
+    asyncio.run(scenario())
+
+
+def test_a_job_runs_again_when_its_worker_is_killed(site, room):
+    async def scenario():
+        begun, heard = [], []
+        async with contextlib.AsyncExitStack() as stack:
+            hooks = await stack.enter_async_context(Receiver().at(PORT))
+            worker = await stack.enter_async_context(Worker().running(site.url(1), "mortal"))
+            for number in range(ROUNDS):
+                name = f"{room}-{number}"
+                async with call(site.url(3), name, agentName="mortal") as (anna, _):
+                    await answered(anna, worker)
+                    killed_at = time.monotonic()
+                    # In turns: with its job's process, as when a machine dies, and alone.
+                    (worker.process.kill if number % 2 else worker.kill)()
+                    successor = await stack.enter_async_context(Worker().running(site.url(number % 3 + 1), "mortal"))
+                    job = await answered(anna, successor)
+                    begun.append(job["at"] - killed_at)
+                    heard.append(time.monotonic() - killed_at)
+                    worker.kill()
+                    worker = successor
+                await hooks.has("room_finished", name)
+                told = [event.event for event in hooks.of(name) if event.participant.identity != "anna"]
+                attempt = "agent_job_pending agent_job_started participant_joined participant_left agent_job_ended"
+                assert [event for event in told if event in attempt] == 2 * attempt.split()
+        tell("kills of the worker: the job runs again", begun)
+        tell("kills of the worker: the participant hears the agent again", heard)
+
+    asyncio.run(scenario())
+
+
+class BareWorker:
+    """The protocol without an SDK."""
+
+    async def register(self, http, url, **request):
+        self.line = await http.ws_connect(f"{url}/agent?access_token={signed(video={'agent': True})}")
+        await self.say(register=request)
+        await self.expect("register")
+        return self
+
+    async def say(self, **message):
+        await self.line.send_bytes(agent.WorkerMessage(**message).SerializeToString())
+
+    async def expect(self, kind):
+        message = agent.ServerMessage.FromString(await self.line.receive_bytes(timeout=30))
+        assert message.WhichOneof("message") == kind
+        return getattr(message, kind)
+
+    async def answer(self, **answer):
+        job = (await self.expect("availability")).job
+        await self.say(availability={"job_id": job.id, **answer})
+        return job
+
+
+def test_workers_that_decline_fail_or_talk_nonsense(site, room):
+    async def scenario():
+        async with aiohttp.ClientSession() as http, server_api(site.url(3)) as server, Receiver().at(PORT):
+            with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
+                await http.ws_connect(f"{site.url(1)}/agent?access_token={token(room, 'anna')}")
+            # A dispatch waits for its agent's first worker.
+            await server.room.create_room(api.CreateRoomRequest(name=room, agents=[{"agent_name": "bare"}]))
+            odd = await BareWorker().register(http, site.url(1), agent_name="bare")
+            await odd.say(update_worker={"load": float("nan")})
+            sound = await BareWorker().register(http, site.url(2), agent_name="bare")
+            first = await odd.answer(available=False)
+            assert (await sound.answer(available=True)).id == first.id
+            jwt = (await sound.expect("assignment")).token
+            await sound.say(update_job={"job_id": first.id, "status": agent.JS_FAILED})
+            await sound.expect("termination")
+            second = await sound.answer(terminate=True)
+            assert (await sound.expect("termination")).job_id == second.id != first.id
+            # The failed attempt can neither be claimed nor enter the room. Its token is no worker's.
+            await odd.say(migrate_job={"job_ids": [first.id]})
+            assert (await odd.expect("termination")).job_id == first.id
+            for path in ("rtc", "agent"):
+                with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
+                    await http.ws_connect(f"{site.url(1)}/{path}?access_token={jwt}")
+            await odd.line.send_str("nonsense")
+            assert "protobuf" in (await odd.line.receive()).extra
+            await sound.say(ping={"timestamp": 7})
+            assert (await sound.expect("pong")).last_timestamp == 7
+
+    asyncio.run(scenario())

@@ -1,0 +1,154 @@
+"""Webhooks, as LiveKit's Python SDK receives them: their content, bad receivers, and the death of their sender."""
+
+import asyncio
+import ssl
+import statistics
+import subprocess
+import time
+
+import aiohttp
+import pytest
+from aiohttp import web
+from backend import ROUNDS, Receiver, join_token, restart, server_api
+from cluster import ROOT, Cluster, free_port
+from livekit import api
+from livekit.protocol import models, rtc
+from media import KEY, Client, together, token, until
+
+PORT, OTHER_PORT = free_port(), free_port()
+LIFE = ["room_started", "room_finished"]
+
+
+@pytest.fixture(scope="module")
+def site():
+    own = {"url": f"http://127.0.0.1:{PORT}/own", "filter_params": {"include_events": LIFE}}
+    presets = {"brief": {"departure_timeout": 1, "max_participants": 7, "metadata": "preset", "webhooks": [own]}}
+    webhook = {"urls": [f"http://localhost:{PORT}"], "api_key": KEY, "allow_own_addresses": True}
+    with Cluster.running(settings={"webhook": webhook, "room": {"room_configurations": presets}}) as cluster:
+        yield cluster
+
+
+async def come_and_go(server, room):
+    await server.room.create_room(api.CreateRoomRequest(name=room))
+    await server.room.delete_room(api.DeleteRoomRequest(room=room))
+
+
+def test_a_call_is_told_in_order(site, room):
+    async def scenario():
+        async with Receiver().at(PORT) as hooks, server_api(site.url(3)) as server, aiohttp.ClientSession() as http:
+            listed = {}
+
+            async def read(_, event):
+                people = await server.room.list_participants(api.ListParticipantsRequest(room=room))
+                listed[event.event] = [(one.identity, len(one.tracks)) for one in people.participants]
+
+            hooks.answer = read
+            jwt = join_token(room, "anna", name="Anna", roomPreset="brief", roomConfig={"maxParticipants": 5})
+            async with together(Client(site.url(2), room, "anna", jwt=jwt)) as (anna,):
+                tone = await anna.publish_tone(440)
+                await hooks.has("track_published", room)
+                async with http.ws_connect(f"{site.url(1)}/rtc?access_token={token(room, 'no-media')}") as line:
+                    await line.send_bytes(rtc.SignalRequest(leave={}).SerializeToString())
+                    await hooks.has("participant_connection_aborted", room)
+            await hooks.has("room_finished", room)
+            await hooks.has("room_finished", room, "/own")
+        people = ["participant_joined", "track_published", "participant_connection_aborted", "track_unpublished"]
+        assert hooks.names(room) == ["room_started", *people, "participant_left", "room_finished"]
+        assert hooks.names(room, "/own") == LIFE
+        started, joined, published, _, _, left, finished = hooks.of(room)
+        assert (started.room.max_participants, started.room.metadata) == (5, "preset")
+        assert (joined.participant.name, joined.room.num_participants) == ("Anna", 1)
+        assert (published.track.sid, published.participant.identity, published.room.metadata) == (tone.sid, "anna", "")
+        assert left.participant.disconnect_reason == models.CLIENT_INITIATED
+        assert finished.room_end_reason == models.ROOM_END_IDLE_TIMEOUT
+        assert (listed["track_published"], listed["participant_left"]) == ([("anna", 1)], [])
+
+    asyncio.run(scenario())
+
+
+def test_a_bad_answer_holds_up_only_its_room(site):
+    async def scenario():
+        tries, hanging = [], asyncio.Event()
+
+        async def misbehave(request, event):
+            room = event.room.name
+            tries.append(room)
+            if room == "hangs":
+                await hanging.wait()
+            elif room == "garbage" and tries.count(room) < 3:
+                request.transport.write(b"this is no HTTP\r\n\r\n")
+                return web.Response()
+            elif room.isdigit() and tries.count(room) == 1:
+                return web.Response(status=int(room), headers={"Location": "/elsewhere"})
+
+        async with server_api(site.url(1)) as server:
+            await come_and_go(server, "down")
+            async with Receiver().at(PORT) as hooks:
+                hooks.answer = misbehave
+                for room in ("hangs", "garbage", "307", "503", "400"):
+                    await come_and_go(server, room)
+                for room in ("down", "garbage", "307", "503", "400"):
+                    await hooks.has("room_finished", room)
+                    assert hooks.names(room) == LIFE[room == "400" :]
+                assert not hooks.of("hangs") and not hooks.of("307", "/elsewhere")
+                hanging.set()
+                await hooks.has("room_finished", "hangs")
+            with pytest.raises(api.TwirpError, match="unknown room configuration"):
+                await server.room.create_room(api.CreateRoomRequest(name="any", room_preset="none"))
+
+    asyncio.run(scenario())
+
+
+def test_own_addresses_need_a_permission_and_tls_is_checked(tmp_path, monkeypatch):
+    subprocess.run([ROOT / "tests/certificate.sh", tmp_path, "DNS:localhost"], check=True, capture_output=True)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
+
+    async def scenario(cluster):
+        node = cluster.node(1)
+        async with Receiver().at(OTHER_PORT, tls) as hooks:
+            webhooks = [{"url": f"https://{host}:{OTHER_PORT}/{host}"} for host in ("localhost", "127.0.0.1")]
+            jwt = join_token("room", "anna", roomConfig={"webhooks": webhooks})
+            async with together(Client(cluster.url(1), "room", "anna", jwt=jwt)):
+                await until(lambda: node.log.read_text().count("allow_own_addresses") >= 2, 20, "both are refused")
+            assert not hooks.events
+            node.kill()
+            monkeypatch.setenv("LIVEKIT_WEBHOOK_ALLOW_OWN_ADDRESSES", "true")
+            await restart(cluster, 1)
+            await hooks.has("room_started", "room", "/localhost")
+            await until(lambda: "invalid peer certificate" in node.log.read_text(), 20, "the other name is refused")
+
+    with Cluster.running(nodes=1) as cluster:
+        asyncio.run(scenario(cluster))
+
+
+def test_no_event_is_lost_when_its_sender_is_killed(site):
+    async def scenario():
+        pauses, hooks = [], Receiver()
+        for number in range(ROUNDS):
+            leader, rooms = site.leader(), [f"kill-{number}-{at}" for at in range(20)]
+            is_owed, killed_at, before = asyncio.Event(), [], hooks.posts
+
+            # The leader dies with events that are confirmed, delivered but not confirmed, under way, and waiting.
+            async def kill(*_):
+                await is_owed.wait()
+                if hooks.posts - before > number % 30 and not killed_at:
+                    site.node(leader).kill()
+                    killed_at.append(time.monotonic())
+                    return web.Response(status=503)
+
+            hooks.answer = kill
+            async with hooks.at(PORT), server_api(site.url(leader)) as server:
+                for room in rooms:
+                    await come_and_go(server, room)
+                is_owed.set()
+                for room in rooms:
+                    await hooks.has("room_finished", room)
+                    assert hooks.names(room) == LIFE
+                pauses.append(time.monotonic() - killed_at[0])
+                await restart(site, leader)
+        print(f"{ROUNDS} kills of the sender: {len(hooks.events)} events in {hooks.posts} posts", end="; ")
+        print(f"all delivered after {statistics.median(pauses):.1f} s, at worst {max(pauses):.1f} s")
+
+    asyncio.run(scenario())
