@@ -30,6 +30,8 @@ OTHER_CLIENTS = {
     "test_demo_page": "Chromium, Python",
     "test_demo_regions": "Chromium, Node, Python",
     "test_rtc_node": "Node",
+    "test_keys_shape_*": "Python",
+    "test_keys_*": "",
     "test_livekits_*": "",
     "test_workers_that_*": "",
 }
