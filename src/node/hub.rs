@@ -11,13 +11,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
-use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, TrackSid};
+use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_raft::Change;
 use flotilla_signal::data::DataOut;
 use flotilla_signal::room_service::rpc::caller_of;
 
 use tokio::sync::{Notify, oneshot};
 
+use crate::clock::wall_clock_ms;
 use crate::mesh::{Body, Claims, Inbound, Mesh, proto};
 use crate::receipt::Pending;
 use crate::session::handover::Checkpoints;
@@ -209,12 +210,12 @@ impl Hub {
 
     /// Passes a change on. Called in log order.
     pub fn pass_on(&self, change: &Arc<Change>) {
-        self.change(|rooms, now| rooms.pass_on(now, change));
+        self.change(|rooms, now| rooms.pass_on(now, UnixMillis(wall_clock_ms()), change));
     }
 
     /// The feed begins, or had a gap: sessions find out by themselves what they missed.
     pub fn restart(&self, state: Arc<State>) {
-        self.change(|rooms, now| rooms.restart(now, state));
+        self.change(|rooms, now| rooms.restart(now, UnixMillis(wall_clock_ms()), state));
     }
 
     /// Sends a message of a local participant, or of the API, to all its readers.

@@ -513,7 +513,7 @@ impl World {
 
     /// One step of a node's follower: `control::Follower::run` with its parts.
     pub fn follow_feed(&mut self, id: u64) {
-        let now = self.instant();
+        let (now, wall) = (self.instant(), self.wall(id));
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
         process.feed_due = false;
@@ -523,7 +523,7 @@ impl World {
             process.fed = state.revision.0;
             process.fed_state = Arc::clone(&state);
             let orders = process.reconciler.everything(&state);
-            process.rooms.restart(now, Arc::clone(&state));
+            process.rooms.restart(now, wall, Arc::clone(&state));
             let boot = process.boot;
             self.link_nodes(id, &state);
             self.order_engine(id, orders.into_iter().map(|order| order.command).collect());
@@ -556,7 +556,7 @@ impl World {
         }
         self.order_engine(id, orders.into_iter().map(|order| order.command).collect());
         let process = self.process(id);
-        process.rooms.pass_on(now, &change);
+        process.rooms.pass_on(now, wall, &change);
         let boot = process.boot;
         let more = !process.feed.is_empty();
         self.fact(&Fact::Fed {

@@ -33,7 +33,7 @@ use audience::{deliver, deliver_levels, nodes_for, nodes_of_audience};
 use convert::from_proto;
 pub(super) use convert::to_proto;
 use pace::{PausedBy, RemoteSender};
-use replay::{Origin, boot_of};
+use replay::{Origin, age, boot_of};
 
 /// Something for another node.
 #[derive(Debug)]
@@ -111,7 +111,7 @@ pub struct Missed {
 
 struct LocalRoom {
     sessions: BTreeMap<ParticipantSid, LocalSession>,
-    /// Recent messages of participants here, for those who join anywhere.
+    /// Recent messages of participants here, for joins that this node learns of late.
     cache: Cache,
     /// Recent messages by where they came from, for those whose home fails.
     moves: BTreeMap<Origin, Cache>,
@@ -120,6 +120,8 @@ struct LocalRoom {
     again: BTreeMap<Origin, Cache>,
     /// Who has moved recently, and when.
     moved: BTreeMap<Identity, (ParticipantSid, Instant)>,
+    /// When a new client has taken over a sid, for recent ones. Older messages were for the former client.
+    rejoined: BTreeMap<ParticipantSid, Instant>,
     /// Highest number of each sender's reliable messages that was passed on.
     passed: BTreeMap<ParticipantSid, u32>,
     /// The same of messages that this node only keeps.
@@ -140,6 +142,7 @@ impl Default for LocalRoom {
             moves: BTreeMap::new(),
             again: BTreeMap::new(),
             moved: BTreeMap::new(),
+            rejoined: BTreeMap::new(),
             passed: BTreeMap::new(),
             kept: BTreeMap::new(),
             remote_senders: BTreeMap::new(),
@@ -172,6 +175,7 @@ impl LocalRoom {
         self.cache.is_empty_by(now);
         let is_recent = |at: &Instant| now.saturating_duration_since(*at) < Cache::MOVE_AGE_MAX;
         self.moved.retain(|_, (_, at)| is_recent(at));
+        self.rejoined.retain(|_, at| is_recent(at));
     }
 }
 
@@ -392,8 +396,8 @@ impl Rooms {
         }
     }
 
-    /// Passes a change on. Called in log order.
-    pub fn pass_on(&mut self, now: Instant, change: &Arc<Change>) {
+    /// Passes a change on. Called in log order. `wall` is this node's time of day at `now`.
+    pub fn pass_on(&mut self, now: Instant, wall: UnixMillis, change: &Arc<Change>) {
         self.state = change.state.clone();
         self.revision = change.revision;
         self.log_time = change.at;
@@ -414,12 +418,18 @@ impl Rooms {
                     });
                 }
             }
-            self.note(now, name, event, before);
+            self.note((now, wall), name, event, before);
         }
         self.catch_up(now);
     }
 
-    fn note(&mut self, now: Instant, name: &RoomName, event: &RoomEvent, before: &State) {
+    fn note(
+        &mut self,
+        (now, wall): (Instant, UnixMillis),
+        name: &RoomName,
+        event: &RoomEvent,
+        before: &State,
+    ) {
         if let RoomEvent::ParticipantJoined(participant) | RoomEvent::ParticipantMoved(participant) =
             event
             && participant.home == self.node
@@ -434,7 +444,9 @@ impl Rooms {
             }
             | RoomEvent::TrackUnpublished { publisher: one, .. }
                 if one.is_forwarded() => {}
-            RoomEvent::ParticipantJoined(participant) => self.replay(now, name, participant),
+            RoomEvent::ParticipantJoined(participant) => {
+                self.replay(now, name, participant, age(wall, participant.joined_at))
+            }
             RoomEvent::ParticipantMoved(participant) => {
                 let is_here = participant.home == self.node;
                 // Of two stints here, with another home in between, joiners would get what has a hole.
@@ -454,8 +466,7 @@ impl Rooms {
                     .and_then(|room| room.participants.get(&participant.identity));
                 let former = former.unwrap_or(participant);
                 if former.presence.rejoins < participant.presence.rejoins {
-                    // A new client cannot tell which messages the former one had.
-                    self.replay(now, name, participant);
+                    self.replay_rejoined(now, name, participant, age(wall, self.log_time));
                 } else {
                     self.replay_moved(now, name, participant, former.home);
                 }
@@ -500,7 +511,7 @@ impl Rooms {
     }
 
     /// The feed begins, or had a gap: sessions find out by themselves what they missed.
-    pub fn restart(&mut self, now: Instant, state: Arc<State>) {
+    pub fn restart(&mut self, now: Instant, wall: UnixMillis, state: Arc<State>) {
         self.tracks.clear();
         for (name, room) in state.rooms.iter() {
             for participant in room.participants.values() {
@@ -530,7 +541,7 @@ impl Rooms {
         for name in &names {
             self.begin_again(name, &before);
         }
-        self.replay_missed(now, &before);
+        self.replay_missed(now, wall, &before);
         for node in before.all_nodes() {
             self.replay_forgotten(now, node.id, &before);
         }

@@ -20,11 +20,15 @@ use crate::mesh::{Body, Own, software_version};
 use crate::session::inbox::Outlet;
 
 mod checkpoints;
+mod joins;
 mod keeper;
 mod pace;
 
 /// The version of nodes that do not ask: they are sent everything, which shows at once what others give.
 const BEFORE: &str = "0.1.0+log5.mesh2";
+
+/// The time of every entry.
+const WALL: UnixMillis = UnixMillis(1000);
 
 struct World {
     hub: Hub,
@@ -73,7 +77,7 @@ impl World {
     fn apply(&mut self, command: Command) -> Arc<Change> {
         self.requests += 1;
         let entry = Entry {
-            at: UnixMillis(1000),
+            at: WALL,
             request: RequestId(self.requests),
             command,
         };
@@ -83,7 +87,7 @@ impl World {
         let change = Arc::new(Change {
             revision: self.state.revision,
             log_index: self.state.revision.0,
-            at: UnixMillis(1000),
+            at: WALL,
             events: applied.events,
             before,
             state: Arc::new(self.state.clone()),
@@ -95,7 +99,7 @@ impl World {
     /// What another node knows.
     fn rooms_at(&self, node: NodeId) -> Rooms {
         let mut rooms = Rooms::new(node, Arc::default());
-        rooms.restart(Instant::now(), Arc::new(self.state.clone()));
+        rooms.restart(Instant::now(), WALL, Arc::new(self.state.clone()));
         rooms.take_outgoing();
         rooms
     }
@@ -162,6 +166,7 @@ async fn data(outlet: &mut Outlet) -> Vec<u32> {
     numbers
 }
 
+/// By its clock, the hub learns of each join long after the log took it.
 #[tokio::test]
 async fn messages_reach_whom_they_are_for_and_joiners_once() {
     let mut world = World::new();
@@ -236,11 +241,11 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
     let moves = vec![world.to("bert", 2)];
     world.apply(Command::Rehome { moves });
     let now = Instant::now();
-    rooms.restart(now, Arc::new(world.state.clone()));
+    rooms.restart(now, WALL, Arc::new(world.state.clone()));
     rooms.take_outgoing();
     let before = Arc::new(world.state.clone());
     let first = world.state.apply(&Entry {
-        at: UnixMillis(1000),
+        at: WALL,
         request: RequestId(1000),
         command: Command::Rehome {
             moves: vec![world.to("anna", 1)],
@@ -248,7 +253,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
     });
     let revision = world.state.revision;
     let second = world.state.apply(&Entry {
-        at: UnixMillis(1000),
+        at: WALL,
         request: RequestId(1001),
         command: Command::Rehome {
             moves: vec![world.to("bert", 3)],
@@ -258,7 +263,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
         Arc::new(Change {
             revision,
             log_index: 77,
-            at: UnixMillis(1000),
+            at: WALL,
             events,
             before: Arc::clone(&before),
             state: Arc::new(world.state.clone()),
@@ -272,7 +277,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
         });
         data.collect()
     };
-    rooms.pass_on(now, &change(revision, first.events));
+    rooms.pass_on(now, WALL, &change(revision, first.events));
     say(&mut rooms, now, message("anna", 5, &[]));
     // Nobody takes it for something that comes after what is sent again at bert's move.
     assert_eq!(
@@ -280,7 +285,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
         [(NodeId(3), 5, revision.0, String::new())]
     );
     let last = world.state.revision;
-    rooms.pass_on(now, &change(last, second.events));
+    rooms.pass_on(now, WALL, &change(last, second.events));
     assert_eq!(
         sent(&mut rooms),
         [(NodeId(3), 5, last.0, "PA_bert".to_owned())]
@@ -607,7 +612,7 @@ fn ben_moves(world: &mut World, now: Instant, home: u64, seen_by: [&mut Rooms; 2
     let moves = vec![world.to("ben", home)];
     let moved = world.apply(Command::Rehome { moves });
     for rooms in seen_by {
-        rooms.pass_on(now, &moved);
+        rooms.pass_on(now, WALL, &moved);
     }
 }
 
@@ -630,15 +635,15 @@ async fn a_new_home_asks_for_what_it_lacks() {
         );
         let moves = vec![world.to("ben", 2)];
         let moved = world.apply(Command::Rehome { moves });
-        two.pass_on(now, &moved);
-        three.pass_on(now, &moved);
+        two.pass_on(now, WALL, &moved);
+        three.pass_on(now, WALL, &moved);
         if !is_ahead {
-            one.pass_on(now, &moved);
+            one.pass_on(now, WALL, &moved);
             assert_eq!(data_sent(&mut one), [], "nobody has asked yet");
         }
         if goes_on {
             let moves = vec![world.to("ben", 3)];
-            one.pass_on(now, &world.apply(Command::Rehome { moves }));
+            one.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
         }
         let asked = ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
         assert_eq!(asked, [NodeId(1), NodeId(3)]);
@@ -648,7 +653,7 @@ async fn a_new_home_asks_for_what_it_lacks() {
                 [],
                 "it does not know that ben is there"
             );
-            one.pass_on(now, &moved);
+            one.pass_on(now, WALL, &moved);
         }
         let to_ben = |number| (NodeId(2), number, "PA_ben".to_owned());
         let expected = if goes_on {
@@ -697,7 +702,7 @@ async fn when_a_home_is_lost_the_others_are_asked_for_what_came_from_it() {
         cause: LossCause::Unreachable,
     });
     for rooms in [&mut two, &mut three] {
-        rooms.pass_on(now, &lost);
+        rooms.pass_on(now, WALL, &lost);
     }
     assert_eq!(data_sent(&mut two), []);
     let asked = ask(3, &mut three, &mut [(2, &mut two)]);

@@ -26,6 +26,11 @@ use prost::Message;
 
 use super::draw::Draw;
 
+/// The time of every entry.
+const AT: UnixMillis = UnixMillis(1_700_000_000_000);
+/// The node learns of each entry a second later.
+const WALL: UnixMillis = UnixMillis(AT.0 + 1000);
+
 /// A configuration file, and after a zero byte environment variables, one a line.
 ///
 /// What is valid is read alike again, and has as many media addresses as shards.
@@ -123,7 +128,7 @@ impl Here {
         self.requests += 1;
         let before = Arc::new(self.state.clone());
         let applied = self.state.apply(&Entry {
-            at: UnixMillis(1_700_000_000_000),
+            at: AT,
             request: RequestId(self.requests),
             command,
         });
@@ -131,12 +136,12 @@ impl Here {
         let change = Arc::new(Change {
             revision: self.state.revision,
             log_index: self.state.revision.0,
-            at: UnixMillis(1_700_000_000_000),
+            at: AT,
             events: applied.events,
             before,
             state: Arc::new(self.state.clone()),
         });
-        self.rooms.pass_on(self.now, &change);
+        self.rooms.pass_on(self.now, WALL, &change);
     }
 
     fn join(&mut self, name: &str, home: u64) {
@@ -190,7 +195,9 @@ impl Here {
                 });
                 self.rooms.unregister(&"r".into(), &sid(name));
             }
-            8 => self.rooms.restart(self.now, Arc::new(self.state.clone())),
+            8 => self
+                .rooms
+                .restart(self.now, WALL, Arc::new(self.state.clone())),
             9 => self.now += Duration::from_millis(u64::from(draw.u16())),
             10 => self.sign(from, draw),
             _ => {

@@ -1,7 +1,7 @@
-//! What is sent again to those who join or move.
+//! What is sent again to participants that join or move.
 //!
 //! ```text
-//! joined ─ replay ───────────── the last moments, from the senders' homes
+//! joined ─ replay ───────────── what was sent between the join and the moment the senders' homes learnt of it
 //! moved ── replay_moved ─────── what was on its way to the former home, from the new home itself, and, as it asks for it,
 //!                              from the senders' homes, or, if one has forgotten it, from whom it was sent again
 //! a home has forgotten ──────── replay_forgotten: what came from it, from everybody else, to those who moved meanwhile
@@ -9,13 +9,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotilla_model::State;
 use flotilla_model::cluster::Formats;
-use flotilla_model::id::{BootId, Identity, NodeId, ParticipantSid, Revision, RoomName};
+use flotilla_model::id::{
+    BootId, Identity, NodeId, ParticipantSid, Revision, RoomName, UnixMillis,
+};
 use flotilla_model::participant::Participant;
-use flotilla_signal::data::{Cache, DataOut, Sent};
+use flotilla_signal::data::{Cache, Sent};
 use tracing::trace;
 
 use super::{LocalSession, Outgoing, Rooms, to_proto};
@@ -78,9 +80,16 @@ impl Again<'_> {
 }
 
 impl Rooms {
-    /// Somebody joined, here or elsewhere: recent messages of participants here are for them too. What people said who
-    /// have left is not: clients would not know who they were.
-    pub(super) fn replay(&mut self, now: Instant, name: &RoomName, joined: &Participant) {
+    /// A participant joined `age` ago, here or elsewhere. It gets what participants here have sent since then.
+    /// As with LiveKit it gets nothing older: a client that joins anew has had that already.
+    /// Messages of senders that have left are not sent, because the client would not know those senders.
+    pub(super) fn replay(
+        &mut self,
+        now: Instant,
+        name: &RoomName,
+        joined: &Participant,
+        age: Duration,
+    ) {
         let is_here = joined.home == self.node;
         let revision = self.revision;
         let mut again = Again {
@@ -103,7 +112,8 @@ impl Rooms {
             let message = &sent.message;
             let sender = room.and_then(|room| room.participants.get(&message.from_identity));
             let is_there = sender.is_some_and(|sender| sender.sid == message.from);
-            if is_there && message.is_for(&joined.identity) {
+            let is_since = now.saturating_duration_since(sent.at) <= age;
+            if is_there && is_since && message.is_for(&joined.identity) {
                 again.send(name, sent, joined, &local.sessions);
             }
         }
@@ -111,6 +121,20 @@ impl Rooms {
             trace!(participant = %joined.sid, ?revision, "who has joined hears data");
             session.joined = true;
             session.since = revision;
+        }
+    }
+
+    /// A new client took over a participant's sid `age` ago. It cannot tell which messages the former one had.
+    pub(super) fn replay_rejoined(
+        &mut self,
+        now: Instant,
+        name: &RoomName,
+        joined: &Participant,
+        age: Duration,
+    ) {
+        self.replay(now, name, joined, age);
+        if let (Some(local), Some(at)) = (self.rooms.get_mut(name), now.checked_sub(age)) {
+            local.rejoined.insert(joined.sid.clone(), at);
         }
     }
 
@@ -166,10 +190,11 @@ impl Rooms {
         };
         let is_here = moved.home == self.node;
         let gives_all = is_here || (has.is_some() && former == self.node);
+        let rejoined = local.rejoined.get(&moved.sid).copied();
         let is_due = |sent: &Sent| {
             let message = &sent.message;
             let is_there = has.is_some_and(|has| has.contain(&message.from, message.sequence));
-            is_for(message, moved) && !is_there
+            is_for(sent, moved, rejoined) && !is_there
         };
         let mut kept: Vec<Sent> = Vec::new();
         for ((origin, boot), cache) in &mut local.moves {
@@ -266,7 +291,7 @@ impl Rooms {
     }
 
     /// Whoever joined or moved in a gap of the feed gets what is kept for them, as without the gap.
-    pub(super) fn replay_missed(&mut self, now: Instant, before: &State) {
+    pub(super) fn replay_missed(&mut self, now: Instant, wall: UnixMillis, before: &State) {
         let state = Arc::clone(&self.state);
         let names: Vec<RoomName> = self.rooms.keys().cloned().collect();
         for name in names {
@@ -283,7 +308,7 @@ impl Rooms {
                         self.replay_moved(now, &name, participant, former.home);
                     }
                     Some(_) => {}
-                    None => self.replay(now, &name, participant),
+                    None => self.replay(now, &name, participant, age(wall, participant.joined_at)),
                 }
             }
         }
@@ -362,10 +387,11 @@ impl Rooms {
             revision: self.revision,
             outgoing: &mut self.outgoing,
         };
+        let rejoined = local.rejoined.get(&moved.sid).copied();
         for caches in [&mut local.moves, &mut local.again] {
             let cache = caches.get_mut(&origin).into_iter();
             for sent in cache.flat_map(|cache| cache.replay_since(now, moved.joined_at)) {
-                if is_for(&sent.message, moved) {
+                if is_for(sent, moved, rejoined) {
                     again.send(name, sent, moved, &local.sessions);
                 }
             }
@@ -430,9 +456,16 @@ impl<'a> Runs<'a> {
     }
 }
 
-/// Whether a message is meant for a participant, and not its own.
-fn is_for(message: &DataOut, to: &Participant) -> bool {
-    message.from != to.sid && message.is_for(&to.identity)
+/// Whether a message is meant for a participant's present client, and not its own.
+fn is_for(sent: &Sent, to: &Participant, rejoined: Option<Instant>) -> bool {
+    sent.message.from != to.sid
+        && sent.message.is_for(&to.identity)
+        && rejoined.is_none_or(|at| at <= sent.at)
+}
+
+/// How long ago a time of the log is, by this node's clock.
+pub(super) fn age(wall: UnixMillis, at: UnixMillis) -> Duration {
+    Duration::from_millis(wall.0.saturating_sub(at.0))
 }
 
 /// Whether a node asks for what its participants lack. Others are sent all of it.

@@ -47,7 +47,7 @@ async fn a_room_on_one_node_has_a_keeper() {
         boot: BootId(1),
         cause: LossCause::Crashed,
     });
-    kept.pass_on(now, &change);
+    kept.pass_on(now, WALL, &change);
     let home = world.participant(other).home;
     let again = data_sent(&mut kept);
     assert!(
@@ -56,9 +56,9 @@ async fn a_room_on_one_node_has_a_keeper() {
     );
     kept.forget_old(now + Cache::MOVE_AGE_MAX + Duration::from_millis(1));
     let moves = vec![world.to(other, keeper.0)];
-    kept.pass_on(now, &world.apply(Command::Rehome { moves }));
+    kept.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     let moves = vec![world.to(other, home.0)];
-    kept.pass_on(now, &world.apply(Command::Rehome { moves }));
+    kept.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     assert_eq!(data_sent(&mut kept), [], "it is too old");
 }
 
@@ -89,12 +89,12 @@ async fn what_was_sent_again_is_kept_for_who_moves_on() {
     }
     let boot = world.state.nodes[&NodeId(3)].boot.0 + 100;
     let moves = vec![world.to("cleo", 3)];
-    rooms.pass_on(now, &world.apply(Command::Rehome { moves }));
+    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     assert_eq!(data_sent(&mut rooms), [], "who sent it has it still");
-    rooms.pass_on(now, &world.start(3, boot));
+    rooms.pass_on(now, WALL, &world.start(3, boot));
     data_sent(&mut rooms);
     let moves = vec![world.to("bert", 3)];
-    rooms.pass_on(now, &world.apply(Command::Rehome { moves }));
+    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     let only = || "PA_bert".to_owned();
     assert_eq!(
         data_sent(&mut rooms),
@@ -118,10 +118,10 @@ async fn a_room_that_loses_its_other_home_has_a_keeper() {
     say(&mut rooms, now, message("anna", 1, &[]));
     assert_eq!(data_sent(&mut rooms), [(NodeId(other), 1, String::new())]);
     let moves = vec![world.to("bert", 1)];
-    rooms.pass_on(now, &world.apply(Command::Rehome { moves }));
+    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     assert_eq!(data_sent(&mut rooms), [], "the other node has it");
     let moves = vec![world.to("bert", other)];
-    rooms.pass_on(now, &world.apply(Command::Rehome { moves }));
+    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     data_sent(&mut rooms);
     let lost = world.state.successor(world.participant("bert"));
     let change = world.apply(Command::NodeLost {
@@ -129,7 +129,7 @@ async fn a_room_that_loses_its_other_home_has_a_keeper() {
         boot: BootId(other),
         cause: LossCause::Crashed,
     });
-    rooms.pass_on(now, &change);
+    rooms.pass_on(now, WALL, &change);
     let sent = data_sent(&mut rooms);
     if lost == Some(NodeId(1)) {
         assert!(

@@ -24,7 +24,7 @@ impl Pair {
             let (inbox, outlet) = Inbox::new();
             let sid = ParticipantSid(format!("PA_{name}"));
             rooms.register(&"r".into(), &sid, &name.into(), &inbox);
-            rooms.restart(now, Arc::new(world.state.clone()));
+            rooms.restart(now, WALL, Arc::new(world.state.clone()));
             rooms.take_outgoing();
             outlet
         };

@@ -1,0 +1,48 @@
+//! Which of a room's recent messages a new client gets. Anna sends from node 1.
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Anna sends the numbers 1 to 3, a second apart. Returns her node, and the time a second after the last.
+fn after_three_messages(world: &World) -> (Rooms, Instant) {
+    let (mut rooms, mut now) = (world.rooms_at(NodeId(1)), Instant::now());
+    for sequence in 1..=3 {
+        say(&mut rooms, now, message("anna", sequence, &[]));
+        now += SECOND;
+    }
+    rooms.take_outgoing();
+    (rooms, now)
+}
+
+fn numbers(rooms: &mut Rooms) -> Vec<u32> {
+    let sent = data_sent(rooms).into_iter();
+    sent.map(|(_, sequence, _)| sequence).collect()
+}
+
+#[tokio::test]
+async fn a_joiner_gets_what_was_sent_since_its_join_and_nothing_older() {
+    for (late_ms, expected) in [(0, &[][..]), (1500, &[3]), (2500, &[2, 3])] {
+        let mut world = World::new();
+        let _anna = world.join("anna");
+        let (mut rooms, now) = after_three_messages(&world);
+        let joined = world.apply(fixture::join("r", "ben", 2));
+        rooms.pass_on(now, WALL.after(late_ms), &joined);
+        assert_eq!(numbers(&mut rooms), expected, "{late_ms} ms late");
+    }
+}
+
+#[tokio::test]
+async fn a_new_client_under_an_old_sid_never_gets_the_former_clients_messages() {
+    let mut world = World::of_version(BEFORE);
+    let _anna = world.join("anna");
+    world.apply(fixture::join("r", "ben", 2));
+    let (mut rooms, now) = after_three_messages(&world);
+    let rejoin = Command::Rejoin(Box::new(fixture::join_of("r", "ben", 3)));
+    rooms.pass_on(now, WALL.after(1500), &world.apply(rejoin));
+    assert_eq!(numbers(&mut rooms), [3]);
+
+    let moves = vec![world.to("ben", 2)];
+    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    assert_eq!(numbers(&mut rooms), [3], "also when it moves");
+}
