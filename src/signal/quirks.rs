@@ -10,6 +10,12 @@ use livekit_protocol::client_info::{Capability, Sdk};
 /// Phones whose H.264 others cannot decode.
 const NO_H264: [&str; 1] = ["xiaomi 2201117ti"];
 
+/// Whether a client is built on LiveKit's Rust SDK.
+pub(crate) fn has_rust_core(client: &Client) -> bool {
+    let sdks = [Sdk::Rust, Sdk::Python, Sdk::Node, Sdk::Cpp, Sdk::Unity];
+    sdks.iter().any(|sdk| client.sdk == *sdk as i32)
+}
+
 /// What to heed with a client. `device`: its model; empty if it is not known, as after a takeover.
 #[must_use]
 pub fn quirks(client: &Client, device: &str) -> Quirks {

@@ -156,6 +156,8 @@ impl Pending {
         let parameters = std::mem::take(&mut self.parameters);
         let mut live = Live::new(core, now, room, me);
         live.published.inherit(now, &live.me);
+        // As with LiveKit's server. Otherwise the Node SDK 1.1.0 sometimes hangs after it has joined anew.
+        live.trickles = core.single && crate::quirks::has_rust_core(&live.me.client);
         if live.me.presence.rejoins > 0 {
             // Other nodes still keep the former client's wishes under this sid.
             live.subscribed.set_wishes(BTreeMap::new());

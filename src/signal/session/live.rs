@@ -71,6 +71,8 @@ pub(super) struct Live {
     pub(super) early: Option<Early>,
     /// The client has data channels from its former home, and has not said which.
     pub(super) lacks_channels: bool,
+    /// The candidates of the next answer follow it in messages of their own.
+    pub(super) trickles: bool,
 }
 
 impl Live {
@@ -86,6 +88,7 @@ impl Live {
             refresh_at: now + core.config.refresh_interval,
             resume_by: None,
             media_closed: false,
+            trickles: false,
             resumed_at: None,
             drain_at: None,
             quiet: false,
@@ -155,7 +158,7 @@ impl Live {
                 sdp,
                 mid_to_track,
                 target: _,
-            } => negotiate::send_answer(core, id, sdp, mid_to_track),
+            } => self.send_answer(core, id, sdp, mid_to_track),
             Event::Offer {
                 id,
                 sdp,

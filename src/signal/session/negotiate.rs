@@ -9,6 +9,7 @@ use flotilla_model::participant::{LeaveReason, ParticipantState};
 use livekit_protocol as proto;
 use proto::signal_response::Message;
 use serde::Deserialize;
+use serde_json::json;
 
 use super::core::{Core, Flow};
 use super::leave;
@@ -57,6 +58,25 @@ impl Live {
                 id: offer.id,
                 sdp: offer.sdp,
             });
+        }
+    }
+
+    pub(super) fn send_answer(
+        &mut self,
+        core: &mut Core,
+        id: u32,
+        mut sdp: String,
+        mid_to_track: BTreeMap<String, TrackSid>,
+    ) {
+        let trickles = std::mem::take(&mut self.trickles).then(|| take_candidates(&mut sdp));
+        core.reply(Message::Answer(description(
+            "answer",
+            id,
+            sdp,
+            mid_to_track,
+        )));
+        for trickle in trickles.unwrap_or_default() {
+            core.reply(Message::Trickle(trickle));
         }
     }
 
@@ -159,18 +179,29 @@ impl Live {
     }
 }
 
-pub(super) fn send_answer(
-    core: &mut Core,
-    id: u32,
-    sdp: String,
-    mid_to_track: BTreeMap<String, TrackSid>,
-) {
-    core.reply(Message::Answer(description(
-        "answer",
-        id,
-        sdp,
-        mid_to_track,
-    )));
+/// Takes the candidates out of a description, as messages that follow it (RFC 8838).
+fn take_candidates(sdp: &mut String) -> Vec<proto::TrickleRequest> {
+    let (mut rest, mut trickles) = (String::new(), Vec::new());
+    // The engine writes all candidates into one section, after its mid.
+    let (mut sections, mut mid) = (0_u32, "");
+    for line in sdp.split_inclusive('\n') {
+        let attribute = line.trim_end().strip_prefix("a=").unwrap_or_default();
+        sections += u32::from(line.starts_with("m="));
+        mid = attribute.strip_prefix("mid:").unwrap_or(mid);
+        if attribute.starts_with("candidate:") {
+            let index = sections.saturating_sub(1);
+            let init = json!({ "candidate": attribute, "sdpMid": mid, "sdpMLineIndex": index });
+            trickles.push(proto::TrickleRequest {
+                candidate_init: init.to_string(),
+                target: proto::SignalTarget::Publisher as i32,
+                ..proto::TrickleRequest::default()
+            });
+        } else if attribute != "end-of-candidates" {
+            rest.push_str(line);
+        }
+    }
+    *sdp = rest;
+    trickles
 }
 
 pub(super) fn send_offer(

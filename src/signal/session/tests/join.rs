@@ -174,6 +174,44 @@ fn v1_offer_and_tracks_of_the_join_request_reach_the_engine_at_once() {
 }
 
 #[test]
+fn candidates_follow_the_first_answer_to_an_sdk_on_the_rust_core() {
+    use proto::client_info::Sdk;
+    const HEAD: &str = "v=0\r\nm=audio 0 x 0\r\na=mid:a\r\nm=video 9 x 96\r\na=mid:b\r\n";
+    const CANDIDATE: &str = "candidate:1 1 udp 1 192.0.2.1 7882 typ host";
+    let whole = format!("{HEAD}a={CANDIDATE}\r\na=end-of-candidates\r\n");
+    let replies = |sdk: Sdk| {
+        let (mut world, mut parameters) = (World::new(), parameters(true));
+        parameters.client.sdk = sdk as i32;
+        let seat = world.join(claims("alice"), parameters);
+        world.seats[seat].take();
+        for id in [1, 2] {
+            let answer = media::Event::Answer {
+                target: Target::Publisher,
+                id,
+                sdp: whole.clone(),
+                mid_to_track: [].into(),
+            };
+            world.media(seat, answer);
+        }
+        world.seats[seat].take()
+    };
+    let [
+        Message::Answer(first),
+        Message::Trickle(trickle),
+        Message::Answer(second),
+    ] = &replies(Sdk::Node)[..]
+    else {
+        panic!("an answer, its candidate, and the next answer");
+    };
+    assert_eq!((&*first.sdp, &second.sdp), (HEAD, &whole));
+    assert_eq!(
+        serde_json::from_str::<serde_json::Value>(&trickle.candidate_init).expect("JSON"),
+        serde_json::json!({ "candidate": CANDIDATE, "sdpMid": "b", "sdpMLineIndex": 1 })
+    );
+    assert!(matches!(&replies(Sdk::Js)[..], [Message::Answer(first), _] if first.sdp == whole));
+}
+
+#[test]
 fn others_hear_of_comings_and_goings() {
     let mut world = World::new();
     let alice = world.enter("alice");
