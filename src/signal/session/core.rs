@@ -16,7 +16,7 @@ use super::{Close, CommitError, Discards, Output};
 use crate::config::{EnabledCodec, SessionConfig};
 use crate::id_source::IdSource;
 use crate::media::{self, Quirks};
-use crate::quirks::quirks;
+use crate::quirks::{has_rust_core, quirks};
 use crate::token::Claims;
 
 #[derive(Debug)]
@@ -110,16 +110,12 @@ impl Core {
 
     /// Takes note of what the client is. `device`: its model, if known.
     pub(super) fn know(&mut self, client: &Client, device: &str) {
-        use proto::client_info::Sdk;
-
         self.protocol = client.protocol;
         self.single = client.single_peer_connection;
         self.quirks = quirks(client, device);
         // SDKs on the Rust core note a connection that closes while they resume, as they themselves close
         // it, for a failure of the resume: the next time they join anew.
-        let on_rust = [Sdk::Rust, Sdk::Python, Sdk::Node, Sdk::Cpp, Sdk::Unity];
-        self.resumes_on_close =
-            client.protocol <= 12 || on_rust.iter().any(|sdk| *sdk as i32 == client.sdk);
+        self.resumes_on_close = client.protocol <= 12 || has_rust_core(client);
     }
 
     /// Codecs that the client may publish with.
