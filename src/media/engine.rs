@@ -328,6 +328,12 @@ impl Engine {
                 self.reschedule(id);
             }
         }
+        // An entry that no longer counts would wake the shard in vain.
+        self.schedule.drop_first_while(|at, id| {
+            self.peers
+                .get(&id)
+                .is_none_or(|peer| !peer.is_scheduled(at))
+        });
         if self.router.deadline().is_some_and(|at| at <= now) {
             let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
             self.router.handle_timeout(now, &mut wire);

@@ -22,9 +22,6 @@ pub mod track;
 
 pub use router::{Router, RouterConfig, TrackView};
 
-/// Peers whose state is loaded together, so that their waits for memory overlap.
-pub const PREFETCH_MAX: usize = 16;
-
 /// Where the router's packets go: the engine's peers and its transmit queue; in tests and
 /// benchmarks something that records or seals.
 ///
@@ -39,6 +36,14 @@ pub trait Wire {
     /// Sends an RTP packet to a peer; nothing if it is not connected.
     fn send_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize);
 
+    /// Where several RTP packets to one peer go, as with [`Wire::send_rtp`]. The peer is looked up once.
+    fn outlet(&mut self, peer: PeerId) -> impl Outlet
+    where
+        Self: Sized,
+    {
+        (self, peer)
+    }
+
     /// Sends an RTP packet to a peer again, bit by bit as the first time: a retransmission to a
     /// subscriber without RTX. What seals has to allow the index a second time.
     fn repeat_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
@@ -48,8 +53,12 @@ pub trait Wire {
     /// Sends an RTCP packet to a peer; nothing if it is not connected.
     fn send_rtcp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize);
 
-    /// Packets to these peers follow, [`PREFETCH_MAX`] peers at most. A hint to load their state.
-    fn prefetch(&self, _peers: impl Iterator<Item = PeerId>) {}
+    /// A hint that packets to these peers follow later. They are looked up in a row, so that the waits for
+    /// memory overlap.
+    fn locate(&self, _peers: impl Iterator<Item = PeerId>) {}
+
+    /// A hint that packets to this peer follow soon, so that its state is loaded meanwhile.
+    fn prefetch(&self, _peer: PeerId) {}
 
     /// There is no room for another frame now: fan-out pauses.
     fn is_full(&self) -> bool {
@@ -58,4 +67,16 @@ pub trait Wire {
 
     /// Sends a relay packet, already sealed by `write`, to another node.
     fn send_relay(&mut self, to: SocketAddr, write: impl FnOnce(&mut [u8]) -> usize);
+}
+
+/// The [`Wire`] to one peer.
+pub trait Outlet {
+    /// As [`Wire::send_rtp`].
+    fn send(&mut self, write: impl FnOnce(&mut [u8]) -> usize);
+}
+
+impl<W: Wire> Outlet for (&mut W, PeerId) {
+    fn send(&mut self, write: impl FnOnce(&mut [u8]) -> usize) {
+        self.0.send_rtp(self.1, write);
+    }
 }

@@ -272,7 +272,7 @@ impl Shards {
             handles: Vec::new(),
             threads: Vec::new(),
         };
-        for (index, (mut socket, waker)) in sockets.into_iter().enumerate() {
+        for (index, (socket, waker)) in sockets.into_iter().enumerate() {
             let (orders, orders_out) = mpsc::channel(ORDERS_MAX);
             let address = socket.local_address()?;
             let mut config = engine.clone();
@@ -285,7 +285,6 @@ impl Shards {
             let (datagrams, datagrams_out) = mpsc::channel(TURN_DATAGRAMS_MAX);
             let connections =
                 Connections::new((config.node, index), datagrams_out, metrics.clone())?;
-            socket.watch_connections(connections.descriptor());
             let shard = Shard {
                 index,
                 socket,
@@ -426,6 +425,7 @@ impl Shard {
     fn turns(&mut self, engine: &mut Engine) -> io::Result<()> {
         loop {
             let wait = self.wait_time(engine);
+            self.socket.watch_connections(self.connections.descriptor());
             self.socket.wait(&self.beside, wait)?;
             let now = Instant::now();
             self.check_lease(now, lateness(self.turned, wait, now));

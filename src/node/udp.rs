@@ -217,9 +217,9 @@ impl Socket {
         Ok(())
     }
 
-    /// Lets the poll of the shard's connections end [`Self::wait`] too.
-    pub fn watch_connections(&mut self, poll: RawFd) {
-        self.lines[CONNECTIONS_LINE].fd = poll;
+    /// Lets the poll of the shard's connections end [`Self::wait`] too; `None`: there are no connections.
+    pub fn watch_connections(&mut self, poll: Option<RawFd>) {
+        self.lines[CONNECTIONS_LINE].fd = poll.unwrap_or(-1);
     }
 
     /// Whether the last wait saw an event of a connection.

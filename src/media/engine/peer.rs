@@ -8,7 +8,6 @@ use rand::Rng;
 use super::EngineConfig;
 use super::addresses::Addresses;
 use crate::command::{PeerId, PeerRole, Quirks, Restore};
-use crate::fetch::fetch;
 use crate::forward::Router;
 use crate::path::Path;
 use crate::peer::negotiation::{self, Local, Negotiation, Offer, Written};
@@ -91,7 +90,8 @@ pub(super) struct Checkpoint {
 pub(super) struct Peer {
     pub(super) role: PeerRole,
     pub(super) transport: Transport,
-    pub(super) negotiation: Negotiation,
+    /// Boxed, as the large parts of the transport are.
+    pub(super) negotiation: Box<Negotiation>,
     /// Entries in the address table, oldest first.
     addresses: Vec<Path>,
     /// Continues a connection from another node.
@@ -116,12 +116,6 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// What a packet to it reads here will be needed soon.
-    pub(super) fn fetch(&self) {
-        fetch(&self.quiet);
-        self.transport.fetch();
-    }
-
     /// # Errors
     /// Why a connection cannot be continued.
     pub(super) fn new(
@@ -149,7 +143,7 @@ impl Peer {
         Ok(Self {
             role,
             transport,
-            negotiation,
+            negotiation: Box::new(negotiation),
             addresses: Vec::new(),
             is_restored,
             is_unmissed: false,
@@ -196,7 +190,7 @@ impl Peer {
         Ok(Self {
             role,
             transport,
-            negotiation,
+            negotiation: Box::new(negotiation),
             addresses: Vec::new(),
             is_restored: true,
             is_unmissed: true,
@@ -322,6 +316,11 @@ impl Peer {
             self.scheduled = Some(at);
         }
         is_earlier
+    }
+
+    /// Whether its entry for this time is the one that counts.
+    pub(super) fn is_scheduled(&self, at: Instant) -> bool {
+        self.scheduled == Some(at)
     }
 
     /// An entry came up; says whether it is the one that counts.

@@ -29,6 +29,15 @@ impl Schedule {
         self.heap.peek().map(|Reverse((at, _))| *at)
     }
 
+    /// Drops the earliest entries, up to the first one that counts.
+    pub(super) fn drop_first_while(&mut self, is_stale: impl Fn(Instant, PeerId) -> bool) {
+        while let Some(Reverse((at, peer))) = self.heap.peek()
+            && is_stale(*at, *peer)
+        {
+            self.heap.pop();
+        }
+    }
+
     /// Takes out a peer whose time has come.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<PeerId> {
         if self.next()? > now {

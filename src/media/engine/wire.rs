@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use super::peer::Peer;
 use crate::command::PeerId;
 use crate::fetch::fetch;
-use crate::forward::{PREFETCH_MAX, Wire};
+use crate::forward::{Outlet, Wire};
 use crate::index::IdMap;
+use crate::path::Path;
 use crate::peer::srtp::{RTCP_OVERHEAD_MAX, RTP_OVERHEAD_MAX, SrtpSender};
 use crate::transmit::TransmitQueue;
 
@@ -24,38 +25,66 @@ impl<'a> PeerWire<'a> {
         Self { peers, transmits }
     }
 
+    /// `None` if the peer is not connected.
+    #[inline]
+    fn sealer(&mut self, peer: PeerId) -> Option<Sealer<'_>> {
+        let peer = self.peers.get_mut(&peer)?;
+        let to = peer.transport.destination().filter(|_| !peer.quiet)?;
+        Some(Sealer {
+            to,
+            video_types: if to.kind.is_connection() {
+                peer.video_types
+            } else {
+                0
+            },
+            sender: peer.transport.sender()?,
+            transmits: self.transmits,
+        })
+    }
+}
+
+/// What packets to one peer need.
+struct Sealer<'a> {
+    to: Path,
+    /// A bit for each payload type that is marked as video in the queue.
+    video_types: u128,
+    sender: &'a mut SrtpSender,
+    transmits: &'a mut TransmitQueue,
+}
+
+impl Sealer<'_> {
     /// Writes a packet into the next place of the queue and seals it there with the peer's keys.
-    /// Nothing is sent if the peer is not connected or `write` gives nothing.
+    /// Nothing is sent if `write` gives nothing.
+    #[inline]
     fn seal(
         &mut self,
-        peer: PeerId,
         overhead: usize,
         write: impl FnOnce(&mut [u8]) -> usize,
         protect: impl FnOnce(&mut SrtpSender, &mut [u8], usize) -> Option<usize>,
     ) {
-        let Some(peer) = self.peers.get_mut(&peer) else {
-            return;
-        };
-        let Some(to) = peer.transport.destination().filter(|_| !peer.quiet) else {
-            return;
-        };
-        let Some(sender) = peer.transport.sender() else {
-            return;
-        };
         let mut payload_type = 0;
-        let is_queued = self.transmits.push_with(to, |buffer| {
+        let is_queued = self.transmits.push_with(self.to, |buffer| {
             let room = buffer.len() - overhead;
             match write(&mut buffer[..room]) {
                 0 => 0,
                 len => {
                     payload_type = buffer[1] & 0x7f;
-                    protect(sender, buffer, len).unwrap_or(0)
+                    protect(self.sender, buffer, len).unwrap_or(0)
                 }
             }
         });
         // RTCP looks like a payload type that is never negotiated (RFC 5761 §4).
-        if to.kind.is_connection() && is_queued && peer.video_types >> payload_type & 1 == 1 {
+        if is_queued && self.video_types >> payload_type & 1 == 1 {
             self.transmits.mark_video();
+        }
+    }
+}
+
+impl Outlet for Option<Sealer<'_>> {
+    #[inline]
+    fn send(&mut self, write: impl FnOnce(&mut [u8]) -> usize) {
+        if let Some(sealer) = self {
+            sealer.seal(RTP_OVERHEAD_MAX, write, SrtpSender::protect_rtp);
         }
     }
 }
@@ -65,17 +94,16 @@ impl<'a> PeerWire<'a> {
 const BATCH: usize = 512;
 
 impl Wire for PeerWire<'_> {
-    fn prefetch(&self, ids: impl Iterator<Item = PeerId>) {
-        let mut peers = [None; PREFETCH_MAX];
-        for (peer, id) in peers.iter_mut().zip(ids) {
-            *peer = self.peers.get(&id);
+    fn locate(&self, ids: impl Iterator<Item = PeerId>) {
+        let peers = ids.filter_map(|id| self.peers.get(&id));
+        peers.for_each(|peer| fetch(&peer.quiet));
+    }
+
+    fn prefetch(&self, id: PeerId) {
+        if let Some(peer) = self.peers.get(&id) {
+            fetch(&peer.quiet);
+            peer.transport.fetch();
         }
-        // Each pass follows the pointers that the one before has loaded.
-        peers.iter().flatten().for_each(|peer| peer.fetch());
-        let senders = peers.map(|peer| peer?.transport.sender_to_be());
-        let senders = || senders.into_iter().flatten();
-        senders().for_each(SrtpSender::fetch_streams);
-        senders().for_each(fetch);
     }
 
     fn is_full(&self) -> bool {
@@ -83,15 +111,24 @@ impl Wire for PeerWire<'_> {
     }
 
     fn send_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
-        self.seal(peer, RTP_OVERHEAD_MAX, write, SrtpSender::protect_rtp);
+        self.sealer(peer).send(write);
+    }
+
+    #[inline]
+    fn outlet(&mut self, peer: PeerId) -> impl Outlet {
+        self.sealer(peer)
     }
 
     fn repeat_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
-        self.seal(peer, RTP_OVERHEAD_MAX, write, SrtpSender::repeat_rtp);
+        if let Some(mut sealer) = self.sealer(peer) {
+            sealer.seal(RTP_OVERHEAD_MAX, write, SrtpSender::repeat_rtp);
+        }
     }
 
     fn send_rtcp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
-        self.seal(peer, RTCP_OVERHEAD_MAX, write, SrtpSender::protect_rtcp);
+        if let Some(mut sealer) = self.sealer(peer) {
+            sealer.seal(RTCP_OVERHEAD_MAX, write, SrtpSender::protect_rtcp);
+        }
     }
 
     fn send_relay(&mut self, to: SocketAddr, write: impl FnOnce(&mut [u8]) -> usize) {

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_model::id::TrackSid;
 use rand::Rng;
 
 use crate::forward::parameters::SendSection;
@@ -30,8 +29,8 @@ pub struct Peer {
     pub any_ssrc: u32,
     /// Sections it receives on.
     pub sections: Vec<SendSection>,
-    /// Tracks by the SSRC (media or repair) they are sent under.
-    pub sent: IdMap<u32, TrackSid>,
+    /// Hashes of tracks, by the SSRC (media or repair) they are sent under.
+    pub sent: IdMap<u32, u64>,
     /// Streams that began at another node and go on here once their subscriptions are bound.
     pub going_on: Vec<SentStream>,
     /// Since when.

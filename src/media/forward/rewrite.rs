@@ -132,7 +132,11 @@ impl Template {
     /// become padding, so that the length stays and frames travel in equal datagrams.
     fn write(&self, buffer: &mut [u8], fields: Fields, carried: &Carried, abs_send_time: [u8; 3]) {
         let len = self.header_len();
-        buffer[..len].copy_from_slice(&self.bytes[..len]);
+        // A copy of fixed length needs no call. The payload overwrites what it has too much.
+        match buffer.first_chunk_mut() {
+            Some(start) => *start = self.bytes,
+            None => buffer[..len].copy_from_slice(&self.bytes[..len]),
+        }
         if let Some(header) = buffer.first_chunk_mut::<HEADER_LEN>() {
             fields.write(header, len > HEADER_LEN);
         }

@@ -20,7 +20,7 @@ use crate::forward::Wire;
 use crate::forward::parameters::{ReceiveSection, SendSection};
 use crate::forward::peer::Peer;
 use crate::forward::subscription::{Start, Subscription};
-use crate::forward::track::{Outbound, REORDER_CLIENT, Track};
+use crate::forward::track::{Outbound, REORDER_CLIENT, Track, hash_of};
 use crate::index::{IdMap, IdSet};
 use crate::peer::passage::{STREAMS_MAX, SentStream};
 use crate::receive::demux::Section;
@@ -170,9 +170,10 @@ impl Router {
         let before = std::mem::replace(&mut state.sections, sections);
         state.sent.clear();
         for section in &state.sections {
-            state.sent.insert(section.ssrc, section.track.clone());
+            let hash = hash_of(&section.track);
+            state.sent.insert(section.ssrc, hash);
             if section.rtx_pt.is_some() {
-                state.sent.insert(section.rtx_ssrc, section.track.clone());
+                state.sent.insert(section.rtx_ssrc, hash);
             }
         }
         let mut tracks: Vec<TrackSid> = state

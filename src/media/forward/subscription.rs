@@ -11,12 +11,12 @@ use flotilla_model::unit::Bitrate;
 
 use crate::codec::Codec;
 use crate::command::{PeerId, Settings};
-use crate::forward::Wire;
 use crate::forward::parameters::SendSection;
 use crate::forward::rewrite::{
     Shared, Template, abs_send_time, write_blank, write_media, write_repair,
 };
 use crate::forward::select::lower;
+use crate::forward::{Outlet, Wire};
 use crate::peer::passage::{JUMP, SentStream};
 use crate::receive::report::{SenderClock, to_ticks};
 use crate::receive::ring::{Ring, Stored};
@@ -328,7 +328,7 @@ impl Subscription {
     /// Sends a packet of the layer being forwarded. Returns whether it was the subscription's very
     /// first.
     #[inline]
-    pub fn forward<W: Wire>(&mut self, packet: &Shared<'_>, wire: &mut W) -> bool {
+    pub fn forward(&mut self, packet: &Shared<'_>, outlet: &mut impl Outlet) -> bool {
         let sequence = packet.stored.sequence;
         if sequence >= self.next {
             if packet.stored.is_padding() && sequence == self.next {
@@ -337,26 +337,26 @@ impl Subscription {
             }
             self.next = sequence + 1;
             self.advance(packet.stored);
-            self.send(packet, self.segment, wire)
+            self.send(packet, self.segment, outlet)
         } else if self.segment.contains(sequence) {
-            self.send(packet, self.segment, wire)
+            self.send(packet, self.segment, outlet)
         } else {
             let Segment {
                 layer, generation, ..
             } = self.segment;
-            self.forward_late(layer, generation, packet, wire);
+            self.forward_late(layer, generation, packet, outlet);
             false
         }
     }
 
     /// Sends a packet that fills a gap left in an earlier segment, of whatever layer.
     #[cold]
-    pub fn forward_late<W: Wire>(
+    pub fn forward_late(
         &mut self,
         layer: u8,
         generation: u32,
         packet: &Shared<'_>,
-        wire: &mut W,
+        outlet: &mut impl Outlet,
     ) {
         let found = self
             .cold
@@ -366,7 +366,7 @@ impl Subscription {
         if let Some(segment) = found
             && self.is_active()
         {
-            self.send(packet, segment, wire);
+            self.send(packet, segment, outlet);
         }
     }
 
@@ -383,10 +383,11 @@ impl Subscription {
         }
     }
 
-    fn send<W: Wire>(&mut self, packet: &Shared<'_>, segment: Segment, wire: &mut W) -> bool {
+    #[inline]
+    fn send(&mut self, packet: &Shared<'_>, segment: Segment, outlet: &mut impl Outlet) -> bool {
         let template = self.template_of(&segment);
         let mut sent = 0;
-        wire.send_rtp(self.peer, |buffer| {
+        outlet.send(|buffer| {
             sent = write_media(buffer, template, &segment, packet);
             sent
         });
@@ -456,14 +457,14 @@ impl Subscription {
     /// that needs no other, and sends everything of the layer from there on that is here. `before`
     /// is the stream forwarded last, if its clock still means something. Returns whether this was
     /// the subscription's first packet.
-    pub fn switch<W: Wire>(
+    pub fn switch(
         &mut self,
         layer: u8,
         stream: &Stream,
         before: Option<&Stream>,
         start: u64,
         epoch: Instant,
-        wire: &mut W,
+        outlet: &mut impl Outlet,
     ) -> bool {
         let Some(first) = stream.ring.find(start).copied() else {
             return false;
@@ -501,7 +502,7 @@ impl Subscription {
         let mut is_first = false;
         for sequence in start..=stream.highest().unwrap_or(start) {
             if let Some(packet) = Shared::find(&stream.ring, sequence, epoch) {
-                is_first |= self.forward(&packet, wire);
+                is_first |= self.forward(&packet, outlet);
             }
         }
         is_first

@@ -17,7 +17,7 @@ use crate::fetch::fetch;
 use crate::forward::rewrite::Shared;
 use crate::forward::select::{LAYERS_MAX, better, choose};
 use crate::forward::subscription::{NO_LAYER, Subscription};
-use crate::forward::{PREFETCH_MAX, Wire};
+use crate::forward::{Outlet, Wire};
 use crate::index::IdMap;
 use crate::receive::audio_level::AudioLevel;
 use crate::receive::nack::Reordering;
@@ -37,6 +37,10 @@ pub const RELAY_SILENT_AFTER: Duration = Duration::from_secs(3);
 /// Packets of a track that wait for [`Track::fan_out`]: more than a frame usually has, and far fewer
 /// than a ring holds.
 pub const WAITING_MAX: usize = 32;
+/// Subscribers that are served while the state of a later one is loaded.
+const AHEAD: usize = 2;
+/// Subscribers whose peers are looked up in a row.
+const LOCATED: usize = 16;
 /// How far packets of a client overtake each other.
 pub const REORDER_CLIENT: Reordering = Reordering {
     time: Duration::from_millis(10),
@@ -180,7 +184,7 @@ impl Track {
     /// A track that is only referred to so far.
     #[must_use]
     pub fn new(sid: TrackSid, kind: Kind) -> Self {
-        let hash = fnv1a(sid.as_str().as_bytes());
+        let hash = hash_of(&sid);
         let mut track = Self {
             sid,
             reference: TrackRef { hash, epoch: 0 },
@@ -418,15 +422,12 @@ impl Track {
                 self.resume = Some(self.subscriptions[at].peer);
                 return false;
             }
-            if (at - from).is_multiple_of(PREFETCH_MAX) {
-                let next = self.subscriptions[at..].iter().take(PREFETCH_MAX);
-                next.clone().for_each(fetch);
-                wire.prefetch(next.map(|subscription| subscription.peer));
-            }
+            prefetch(&self.subscriptions[from..], at - from, wire);
             let subscription = &mut self.subscriptions[at];
             let frame = packets.iter().zip(&self.waiting);
             let frame = frame.filter_map(|(packet, waiting)| Some((waiting, packet.as_ref()?)));
-            if serve(subscription, frame, &self.layers, epoch, wire) {
+            let outlet = &mut wire.outlet(subscription.peer);
+            if serve(subscription, frame, &self.layers, epoch, outlet) {
                 events.push_back(Event::SubscriptionStarted {
                     peer: subscription.peer,
                     track: self.sid.clone(),
@@ -472,10 +473,12 @@ impl Track {
             let Some(layer) = layers.get_mut(target) else {
                 continue;
             };
-            let is_on = subscription.is_on(subscription.target, layer.stream.generation);
+            if subscription.is_on(subscription.target, layer.stream.generation) {
+                continue;
+            }
             let is_usable =
                 layer.stream.highest().is_none() || subscription.accepts(layer.stream.codec);
-            if !is_on && is_usable && self.kind == Kind::Video && layer.is_live && !self.is_muted {
+            if is_usable && self.kind == Kind::Video && layer.is_live && !self.is_muted {
                 layer.stream.key_frames.want();
             }
         }
@@ -582,13 +585,28 @@ impl Track {
     }
 }
 
+/// Begins to load what the subscribers after `at` need. One subscriber's state is asked for at a time,
+/// because the processor drops most of the requests for many.
+#[inline]
+fn prefetch<W: Wire>(subscriptions: &[Subscription], at: usize, wire: &W) {
+    if at.is_multiple_of(LOCATED) {
+        let from = if at == 0 { 0 } else { at + AHEAD };
+        let next = subscriptions.iter().take(at + AHEAD + LOCATED).skip(from);
+        wire.locate(next.map(|subscription| subscription.peer));
+    }
+    if let Some(later) = subscriptions.get(at + AHEAD) {
+        fetch(later);
+        wire.prefetch(later.peer);
+    }
+}
+
 /// Sends a subscriber what it gets of some packets; returns whether one was its very first.
-fn serve<'p, W: Wire>(
+fn serve<'p>(
     subscription: &mut Subscription,
     packets: impl Iterator<Item = (&'p Waiting, &'p Shared<'p>)>,
     layers: &[Layer],
     epoch: Instant,
-    wire: &mut W,
+    outlet: &mut impl Outlet,
 ) -> bool {
     let mut is_first = false;
     // A switch sends all that is here of the layer from its key frame on.
@@ -599,7 +617,7 @@ fn serve<'p, W: Wire>(
             continue;
         }
         if subscription.is_on(number, waiting.generation) {
-            is_first |= subscription.forward(packet, wire);
+            is_first |= subscription.forward(packet, outlet);
         } else if let Some(start) = waiting.key_frame_start
             && subscription.target == number
             && subscription.is_active()
@@ -610,10 +628,10 @@ fn serve<'p, W: Wire>(
                 .and_then(|before| layers.get(before))
                 .map(|before| &before.stream);
             let stream = &layers[usize::from(number)].stream;
-            is_first |= subscription.switch(number, stream, before, start, epoch, wire);
+            is_first |= subscription.switch(number, stream, before, start, epoch, outlet);
             sent = Some((number, start));
         } else if waiting.is_late {
-            subscription.forward_late(number, waiting.generation, packet, wire);
+            subscription.forward_late(number, waiting.generation, packet, outlet);
         }
     }
     is_first
@@ -641,9 +659,23 @@ impl<W: Wire> Wire for Patient<'_, W> {
         self.wire.send_relay(to, write);
     }
 
-    fn prefetch(&self, peers: impl Iterator<Item = PeerId>) {
-        self.wire.prefetch(peers);
+    fn outlet(&mut self, peer: PeerId) -> impl Outlet {
+        self.wire.outlet(peer)
     }
+
+    fn locate(&self, peers: impl Iterator<Item = PeerId>) {
+        self.wire.locate(peers);
+    }
+
+    fn prefetch(&self, peer: PeerId) {
+        self.wire.prefetch(peer);
+    }
+}
+
+/// The number that stands for a track's sid in tables and on relays.
+#[must_use]
+pub fn hash_of(sid: &TrackSid) -> u64 {
+    fnv1a(sid.as_str().as_bytes())
 }
 
 /// Quality of the layer with this index.

@@ -197,11 +197,6 @@ impl SrtpSender {
         self.cipher.seal_rtcp(buf, ssrc, len, index)
     }
 
-    /// The indices of its first streams will be needed soon.
-    pub(crate) fn fetch_streams(&self) {
-        self.streams.fetch();
-    }
-
     /// Highest index sent of an SSRC: rollover counter and sequence number, 48 bits.
     #[must_use]
     pub fn index(&self, ssrc: u32) -> Option<u64> {

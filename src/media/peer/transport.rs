@@ -113,11 +113,14 @@ pub struct Progress {
 }
 
 /// One peer connection's transport.
+///
+/// What each outgoing packet reads is inline, and the large rest is boxed. Then several peers share a page
+/// of memory, and fan-out translates fewer addresses.
 pub struct Transport {
     ice: IceAgent,
-    dtls: Dtls,
-    sctp: Sctp,
-    sender: Option<Box<SrtpSender>>,
+    dtls: Box<Dtls>,
+    sctp: Box<Sctp>,
+    sender: Option<SrtpSender>,
     receiver: Option<Box<SrtpReceiver>>,
     fingerprint: Option<Fingerprint>,
     /// Of the certificate that the client is shown.
@@ -145,8 +148,8 @@ impl Transport {
     fn with_dtls(config: &TransportConfig, dtls: Dtls, rng: &mut (impl RngCore + ?Sized)) -> Self {
         Self {
             ice: IceAgent::new(config.timeouts, rng),
-            dtls,
-            sctp: Sctp::new(config.channels, config.data.clone()),
+            dtls: Box::new(dtls),
+            sctp: Box::new(Sctp::new(config.channels, config.data.clone())),
             sender: None,
             receiver: None,
             fingerprint: None,
@@ -462,7 +465,7 @@ impl Transport {
 
     fn start_srtp(&mut self) {
         if let Some((sender, receiver)) = self.dtls.srtp() {
-            self.sender = Some(Box::new(sender));
+            self.sender = Some(sender);
             self.receiver = Some(Box::new(receiver));
         }
     }
@@ -592,11 +595,6 @@ impl Transport {
         self.sctp.dropped_in()
     }
 
-    /// What protects outgoing media, to be looked at.
-    pub(crate) fn sender_to_be(&self) -> Option<&SrtpSender> {
-        self.sender.as_deref()
-    }
-
     /// What a packet reads here will be needed soon.
     pub(crate) fn fetch(&self) {
         self.ice.fetch();
@@ -605,7 +603,7 @@ impl Transport {
 
     /// What protects outgoing media; `None` until connected, or if the client does not do SRTP.
     pub fn sender(&mut self) -> Option<&mut SrtpSender> {
-        self.sender.as_deref_mut()
+        self.sender.as_mut()
     }
 
     /// What opens incoming media; `None` until connected, or if the client does not do SRTP.

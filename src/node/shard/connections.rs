@@ -65,9 +65,9 @@ impl Connections {
         })
     }
 
-    /// Readable when [`Self::poll`] has something to do.
-    pub(super) fn descriptor(&self) -> RawFd {
-        self.poll.as_raw_fd()
+    /// Readable when [`Self::poll`] has something to do. `None` without connections, which makes each wait cheaper.
+    pub(super) fn descriptor(&self) -> Option<RawFd> {
+        (!self.all.is_empty()).then(|| self.poll.as_raw_fd())
     }
 
     pub(super) fn add(&mut self, now: Instant, mut connection: Box<Connection>) {
@@ -121,6 +121,9 @@ impl Connections {
 
     /// How often to call [`Self::read_next`] in this turn.
     pub(super) fn readable(&self) -> usize {
+        if self.all.is_empty() {
+            return 0;
+        }
         (self.listed.len() + self.datagrams.len()).min(READS_MAX)
     }
 

@@ -10,6 +10,8 @@ use super::{canonical, is_of_a_send};
 
 /// Messages in one call. More brings nothing measurable and takes 64 kB each.
 const MESSAGES: usize = 32;
+/// Messages in a call while few arrive. Each one's header is written before the call, into a cold cache.
+const MESSAGES_FEW: usize = 4;
 /// What a message of joined datagrams may have.
 const JOINED_BYTES_MAX: usize = 65_536;
 /// What a message of one datagram may have here; longer ones are cut and then of no use.
@@ -44,6 +46,10 @@ pub(super) struct Receiver {
     names: Box<[libc::sockaddr_storage]>,
     controls: Box<[[u64; CONTROL_WORDS]]>,
     headers: Headers,
+    /// Messages that the next call asks for.
+    wanted: usize,
+    /// The last call got fewer, so it has emptied the socket.
+    is_drained: bool,
     /// Messages of the last call.
     filled: usize,
     /// The message to go on with, and where in it.
@@ -89,6 +95,8 @@ impl Receiver {
                 iovecs: vec![zeroed(); MESSAGES].into(),
                 messages: vec![zeroed(); MESSAGES].into(),
             },
+            wanted: MESSAGES_FEW,
+            is_drained: false,
             filled: 0,
             message: 0,
             offset: 0,
@@ -116,8 +124,7 @@ impl Receiver {
                     return Ok(count);
                 }
             }
-            // A call that did not fill its messages has emptied the socket.
-            let drained = self.filled != 0 && self.filled < MESSAGES;
+            let drained = mem::take(&mut self.is_drained);
             self.filled = 0;
             if count >= most || (drained && count > 0) {
                 return Ok(count);
@@ -181,7 +188,7 @@ impl Receiver {
             .iovecs
             .iter_mut()
             .zip(&mut *self.headers.messages);
-        for (((buffer, name), control), (iovec, message)) in parts.zip(headers) {
+        for (((buffer, name), control), (iovec, message)) in parts.zip(headers).take(self.wanted) {
             *iovec = libc::iovec {
                 iov_base: buffer.as_mut_ptr().cast(),
                 iov_len: buffer.len(),
@@ -202,12 +209,18 @@ impl Receiver {
             libc::recvmmsg(
                 socket.as_raw_fd(),
                 self.headers.messages.as_mut_ptr(),
-                MESSAGES as libc::c_uint,
+                self.wanted as libc::c_uint,
                 libc::MSG_DONTWAIT as _,
                 std::ptr::null_mut(),
             )
         };
         self.filled = usize::try_from(received).map_err(|_| io::Error::last_os_error())?;
+        self.is_drained = self.filled < self.wanted;
+        self.wanted = if self.filled < MESSAGES_FEW {
+            MESSAGES_FEW
+        } else {
+            MESSAGES
+        };
         Ok(())
     }
 }

@@ -88,8 +88,8 @@ impl Router {
 
     /// The track and subscription that are sent to a peer under an SSRC.
     fn sent_track(&mut self, peer: PeerId, ssrc: u32) -> Option<&mut Track> {
-        let sid = self.peers.get(&peer)?.sent.get(&ssrc)?;
-        self.tracks.get_mut(*self.by_sid.get(sid)?)
+        let hash = self.peers.get(&peer)?.sent.get(&ssrc)?;
+        self.tracks.get_mut(*self.by_hash.get(hash)?)
     }
 
     fn note_blocks(&mut self, now: Instant, peer: PeerId, blocks: Blocks<'_>) {

@@ -87,12 +87,19 @@ impl Bench {
             .expect("fits");
         let packet = Shared::find(&self.stream.ring, accepted.sequence, self.now).expect("stored");
         if self.subscription.is_on(2, 0) {
-            self.subscription.forward(&packet, &mut self.wire);
+            self.subscription
+                .forward(&packet, &mut self.wire.outlet(PeerId(1)));
         } else if let Some(start) = accepted.key_frame_start {
             let stream = &self.stream;
             let epoch = self.now;
-            self.subscription
-                .switch(2, stream, None, start, epoch, &mut self.wire);
+            self.subscription.switch(
+                2,
+                stream,
+                None,
+                start,
+                epoch,
+                &mut self.wire.outlet(PeerId(1)),
+            );
         }
     }
 

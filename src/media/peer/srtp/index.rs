@@ -2,7 +2,7 @@
 //! Used by both directions of SRTP: received indices must not come twice (replay), sent ones must
 //! not be used twice (a nonce). RFC 3711 §3.3.1-3.3.2.
 
-use crate::fetch::fetch;
+use smallvec::{SmallVec, smallvec};
 
 /// Indices that a window covers. More tolerates later retransmissions without RTX, which carry the
 /// index of the original: two seconds of a 5 Mbit/s layer.
@@ -104,12 +104,15 @@ const fn bit(index: u64) -> u64 {
     1 << (index % 64)
 }
 
+/// Streams that lie beside the keys and need no memory of their own: a viewer's audio and video.
+const INLINE: usize = 2;
+
 /// State per SSRC: values side by side, found through open addressing over a power of two of slots
 /// that is at most half full. A packet's look-up is one multiplication and, mostly, one probe.
 pub(super) struct Streams<V> {
-    values: Vec<Stream<V>>,
+    values: SmallVec<[Stream<V>; INLINE]>,
     /// SSRC and place in `values` plus one; 0 is empty.
-    slots: Box<[(u32, u32)]>,
+    slots: SmallVec<[(u32, u32); 2 * INLINE]>,
     max: usize,
     /// Counts uses, to find the value used least recently.
     clock: u64,
@@ -124,8 +127,8 @@ struct Stream<V> {
 impl<V: Default> Streams<V> {
     pub(super) fn new(max: usize) -> Self {
         Self {
-            values: Vec::new(),
-            slots: vec![(0, 0); 16].into(),
+            values: SmallVec::new(),
+            slots: smallvec![(0, 0); 2 * INLINE],
             max,
             clock: 0,
         }
@@ -163,15 +166,7 @@ impl<V: Default> Streams<V> {
         &mut stream.value
     }
 
-    /// The first ones will be needed soon.
-    pub(super) fn fetch(&self) {
-        fetch(&*self.slots);
-        if let Some(first) = self.values.first() {
-            fetch(first);
-        }
-    }
-
-    pub(super) const fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.values.len()
     }
 
@@ -214,7 +209,7 @@ impl<V: Default> Streams<V> {
             value: V::default(),
         });
         if self.values.len() * 2 > self.slots.len() {
-            self.slots = vec![(0, 0); self.slots.len() * 2].into();
+            self.slots = smallvec![(0, 0); self.slots.len() * 2];
             self.index_all();
         } else {
             self.index_one(self.values.len() - 1);
