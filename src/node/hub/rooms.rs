@@ -162,7 +162,7 @@ impl LocalRoom {
     /// A message came through here.
     fn note(&mut self, from: Origin, sent: Sent) {
         let message = &sent.message;
-        if message.sequence == 0 || message.channel != Channel::Reliable {
+        if !is_numbered(message) {
             return;
         }
         raise(&mut self.passed, message);
@@ -177,6 +177,11 @@ impl LocalRoom {
         self.moved.retain(|_, (_, at)| is_recent(at));
         self.rejoined.retain(|_, at| is_recent(at));
     }
+}
+
+/// Whether a message is reliable and has its sender's number. Only such messages are sent again.
+fn is_numbered(message: &DataOut) -> bool {
+    message.sequence != 0 && message.channel == Channel::Reliable
 }
 
 /// The message's number, if it is its sender's highest.
@@ -595,6 +600,8 @@ impl Rooms {
     fn take_data(&mut self, now: Instant, from: NodeId, data: proto::Data) {
         let is_remote = self.is_remote(from);
         let origin = self.origin(from);
+        let record = self.state.node(from);
+        let is_lost = record.is_some_and(|record| record.state.is_lost());
         let name = RoomName(data.room.clone());
         // Whoever is at home here and has not come yet may have to go on elsewhere: what is meant for them is kept.
         // And so is what the sender's node wants to be kept.
@@ -628,6 +635,7 @@ impl Rooms {
         };
         match only {
             None if local.is_news(&message) => {
+                let late = (is_lost && is_numbered(&message)).then(|| sent.clone());
                 local.note(origin, sent);
                 let sender = local.remote_senders.entry(message.from.clone());
                 let share = sender
@@ -640,6 +648,9 @@ impl Rooms {
                     Some(&share),
                 );
                 self.pace_sender(now, &name, &message.from);
+                if let Some(sent) = late {
+                    self.replay_late(now, &name, &sent);
+                }
             }
             None => {}
             Some(sid) => {
@@ -724,7 +735,7 @@ impl Rooms {
     /// Who keeps a message that goes to nobody on another node, for the people of this one if it dies: the node
     /// that would take over its sender.
     fn keeper(&self, name: &RoomName, message: &DataOut) -> Option<NodeId> {
-        if message.sequence == 0 || message.channel != Channel::Reliable {
+        if !is_numbered(message) {
             return None;
         }
         let room = self.state.rooms.get(name)?;

@@ -95,15 +95,6 @@ impl Cache {
         self.messages.iter()
     }
 
-    /// What somebody gets again who joined at this time of the log, oldest first.
-    pub fn replay_since(
-        &mut self,
-        now: Instant,
-        joined: UnixMillis,
-    ) -> impl Iterator<Item = &Sent> {
-        self.replay(now).filter(move |sent| !sent.is_before(joined))
-    }
-
     /// Numbers that are kept, as runs without a gap `(sender, first, last)`: of each sender the highest ones, `max` runs
     /// at most.
     pub fn runs(&self, max: usize) -> impl Iterator<Item = (&ParticipantSid, u32, u32)> {
@@ -261,7 +252,8 @@ mod tests {
                 ..sent(start, &message(sequence, 10))
             });
         }
-        let again = cache.replay_since(start, UnixMillis(900));
+        let again = cache.replay(start);
+        let again = again.filter(|sent| !sent.is_before(UnixMillis(900)));
         let again: Vec<u32> = again.map(|sent| sent.message.sequence).collect();
         assert_eq!(again, [2, 3, 4]);
         assert_eq!(numbers(&mut cache, start), [1, 2, 3, 4]);

@@ -5,6 +5,7 @@
 //! moved ── replay_moved ─────── what was on its way to the former home, from the new home itself, and, as it asks for it,
 //!                              from the senders' homes, or, if one has forgotten it, from whom it was sent again
 //! a home has forgotten ──────── replay_forgotten: what came from it, from everybody else, to those who moved meanwhile
+//! a lost home is heard late ─── replay_late: from the node that hears it, to participants that moved meanwhile
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -199,7 +200,7 @@ impl Rooms {
         let mut kept: Vec<Sent> = Vec::new();
         for ((origin, boot), cache) in &mut local.moves {
             let has_it_still = boot_of(&state, *origin) == *boot;
-            for sent in cache.replay_since(now, moved.joined_at) {
+            for sent in cache.replay(now) {
                 let message = &sent.message;
                 let sender = room.and_then(|room| room.participants.get(&message.from_identity));
                 let is_ours = gives_all
@@ -217,7 +218,7 @@ impl Rooms {
             let has_it_still =
                 record.is_some_and(|record| record.boot == *boot && !record.state.is_lost());
             if gives_all || *origin == former || !has_it_still {
-                let due = cache.replay_since(now, moved.joined_at);
+                let due = cache.replay(now);
                 kept.extend(due.filter(|sent| is_due(sent)).cloned());
             }
         }
@@ -347,6 +348,28 @@ impl Rooms {
         }
     }
 
+    /// A message has arrived from a node that is lost by now. That node cannot repeat it for participants that have
+    /// moved since, and their new homes have asked this node before it had the message.
+    pub(super) fn replay_late(&mut self, now: Instant, name: &RoomName, sent: &Sent) {
+        let moved = self.recently_moved(now).into_iter();
+        let elsewhere = moved.filter(|(room, one)| room == name && one.home != self.node);
+        let Some(local) = self.rooms.get(name) else {
+            return;
+        };
+        let mut again = Again {
+            now,
+            node: self.node,
+            state: &self.state,
+            revision: self.revision,
+            outgoing: &mut self.outgoing,
+        };
+        for (_, moved) in elsewhere {
+            if is_for(sent, &moved, local.rejoined.get(&moved.sid).copied()) {
+                again.hand_on(name, sent, moved.home, &moved.sid);
+            }
+        }
+    }
+
     /// A node is back with all that it had, and was not asked while it was lost.
     fn ask_back(&mut self, now: Instant, node: NodeId) {
         for (name, moved) in self.recently_moved(now) {
@@ -390,7 +413,7 @@ impl Rooms {
         let rejoined = local.rejoined.get(&moved.sid).copied();
         for caches in [&mut local.moves, &mut local.again] {
             let cache = caches.get_mut(&origin).into_iter();
-            for sent in cache.flat_map(|cache| cache.replay_since(now, moved.joined_at)) {
+            for sent in cache.flat_map(|cache| cache.replay(now)) {
                 if is_for(sent, moved, rejoined) {
                     again.send(name, sent, moved, &local.sessions);
                 }
@@ -456,10 +479,11 @@ impl<'a> Runs<'a> {
     }
 }
 
-/// Whether a message is meant for a participant's present client, and not its own.
+/// Whether a message is meant for a participant's present client: not its own, and not from before its time.
 fn is_for(sent: &Sent, to: &Participant, rejoined: Option<Instant>) -> bool {
     sent.message.from != to.sid
         && sent.message.is_for(&to.identity)
+        && !sent.is_before(to.joined_at)
         && rejoined.is_none_or(|at| at <= sent.at)
 }
 
