@@ -513,11 +513,7 @@ impl World {
 
     /// One step of a node's follower: `control::Follower::run` with its parts.
     pub fn follow_feed(&mut self, id: u64) {
-        let (now, mut wall) = (self.instant(), self.wall(id));
-        if self.bug == Some(Bug::AheadNotWaited) {
-            // Its plan shows this bug only where joiners get many messages, as from a node with a fast clock.
-            wall = wall.after(10_000);
-        }
+        let (now, wall) = (self.instant(), self.wall(id));
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
         process.feed_due = false;
