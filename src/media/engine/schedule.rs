@@ -2,7 +2,7 @@
 //!
 //! An entry is never moved. A peer that must be woken earlier gets another entry, one that may sleep
 //! longer keeps its own and is asked once in vain; the peer itself remembers which entry counts
-//! (`Peer::scheduled`), the others are dropped as they come up.
+//! (`Peer::scheduled`), the others are dropped when they are the earliest.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

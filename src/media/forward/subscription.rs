@@ -169,6 +169,13 @@ impl Subscription {
         self.layer
     }
 
+    /// The layer being forwarded and the target, a bit each.
+    #[must_use]
+    pub fn layers(&self) -> u8 {
+        let bit = |layer: u8| if layer == NO_LAYER { 0 } else { 1 << layer };
+        bit(self.layer) | bit(self.target)
+    }
+
     /// It can send: negotiated, connected, enabled.
     #[must_use]
     pub fn is_active(&self) -> bool {

@@ -417,13 +417,20 @@ impl Track {
             self.subscriptions
                 .partition_point(|subscription| subscription.peer < peer)
         });
+        // With simulcast, most subscribers get none of these packets. Their peers are not touched.
+        let layers = (self.waiting.iter()).fold(0, |bits, waiting| bits | 1 << waiting.layer);
+        let has_late = self.waiting.iter().any(|waiting| waiting.is_late);
+        let is_served = |one: &Subscription| has_late || one.layers() & layers != 0;
         for at in from..self.subscriptions.len() {
             if wire.is_full() {
                 self.resume = Some(self.subscriptions[at].peer);
                 return false;
             }
-            prefetch(&self.subscriptions[from..], at - from, wire);
+            prefetch(&self.subscriptions[from..], at - from, is_served, wire);
             let subscription = &mut self.subscriptions[at];
+            if !is_served(subscription) {
+                continue;
+            }
             let frame = packets.iter().zip(&self.waiting);
             let frame = frame.filter_map(|(packet, waiting)| Some((waiting, packet.as_ref()?)));
             let outlet = &mut wire.outlet(subscription.peer);
@@ -506,14 +513,11 @@ impl Track {
     /// Layers that somebody here or behind an outgoing relay needs now, a bit each.
     #[must_use]
     pub fn needed_layers(&self) -> u8 {
-        let bit = |layer: u8| if layer == NO_LAYER { 0 } else { 1 << layer };
         let local = self
             .subscriptions
             .iter()
             .filter(|subscription| subscription.is_active())
-            .fold(0, |bits, subscription| {
-                bits | bit(subscription.layer()) | bit(subscription.target)
-            });
+            .fold(0, |bits, subscription| bits | subscription.layers());
         self.outbound
             .iter()
             .fold(local, |bits, outbound| bits | outbound.layers)
@@ -588,13 +592,20 @@ impl Track {
 /// Begins to load what the subscribers after `at` need. One subscriber's state is asked for at a time,
 /// because the processor drops most of the requests for many.
 #[inline]
-fn prefetch<W: Wire>(subscriptions: &[Subscription], at: usize, wire: &W) {
+fn prefetch<W: Wire>(
+    subscriptions: &[Subscription],
+    at: usize,
+    is_served: impl Fn(&Subscription) -> bool,
+    wire: &W,
+) {
     if at.is_multiple_of(LOCATED) {
         let from = if at == 0 { 0 } else { at + AHEAD };
         let next = subscriptions.iter().take(at + AHEAD + LOCATED).skip(from);
-        wire.locate(next.map(|subscription| subscription.peer));
+        wire.locate(next.filter(|one| is_served(one)).map(|one| one.peer));
     }
-    if let Some(later) = subscriptions.get(at + AHEAD) {
+    if let Some(later) = subscriptions.get(at + AHEAD)
+        && is_served(later)
+    {
         fetch(later);
         wire.prefetch(later.peer);
     }
