@@ -11,7 +11,7 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 LIVEKIT := v1.13.5
 KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(ROUNDS),20) --hears 2 --quiet 1 --no-capture
 
-.PHONY: help demo test unit interop verify fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke failover-paths livekit-suite kills compatibility page setup build package
+.PHONY: help demo test unit interop verify lint fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke failover-paths livekit-suite kills compatibility page setup build package
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*##/\t/' | expand -t 17
@@ -116,10 +116,12 @@ chaos-broken: setup build ## three programs with planted defects, each of which 
 	cargo build --workspace --bin flotilla
 	FLOTILLA_BIN=$(abspath $(TARGET))/debug/flotilla-broken $(TARGET)/debug/chaos broken $(CHAOS_ARGS)
 
-verify: page ## reads only: format, lints, layers, documentation
+verify: lint ## reads only: format, lints, documentation, layers
+	cargo test --workspace --test tidy
+
+lint: page ## the same without the layers, which `make test` checks too
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
-	cargo test --workspace --test tidy
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --workspace --no-deps --quiet
 	cd src/node/page && npx --no-install tsc --noEmit
 
