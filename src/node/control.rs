@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::State;
 use flotilla_model::event::Event;
-use flotilla_model::id::NodeId;
+use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::FeedError;
 use flotilla_raft::Group;
 use tokio::sync::mpsc;
@@ -53,6 +53,8 @@ const RELAY_LINGER: Duration = Duration::from_secs(1);
 pub struct Follower {
     /// This node.
     pub node: NodeId,
+    /// This start of it.
+    pub boot: BootId,
     /// The region's group.
     pub group: Group,
     /// Rooms' sessions.
@@ -79,7 +81,7 @@ impl Follower {
     pub async fn run(mut self) -> anyhow::Result<()> {
         let mut feed = self.group.feed();
         let addresses = self.shards.handles().iter().map(|shard| shard.address);
-        let mut reconciler = Reconciler::with_addresses(self.node, addresses.collect());
+        let mut reconciler = Reconciler::with_addresses(self.node, self.boot, addresses.collect());
         let mut state = feed.start().clone();
         self.restart(&mut reconciler, &state).await;
         let mut count = tokio::time::interval(COUNT_INTERVAL);

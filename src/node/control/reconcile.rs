@@ -30,6 +30,8 @@ pub struct ShardOrder {
 /// What the engines were told.
 pub struct Reconciler {
     node: NodeId,
+    /// This start of the node. The log names the start before until this one is registered.
+    boot: BootId,
     /// Where each shard is bound.
     shards: Vec<SocketAddr>,
     links: Vec<BTreeMap<NodeId, (BootId, SocketAddr)>>,
@@ -69,12 +71,13 @@ impl Reconciler {
     /// Nothing told yet.
     #[must_use]
     pub fn new(node: NodeId, shards: usize) -> Self {
-        Self::with_addresses(node, vec![(Ipv4Addr::LOCALHOST, 0).into(); shards])
+        let addresses = vec![(Ipv4Addr::LOCALHOST, 0).into(); shards];
+        Self::with_addresses(node, BootId::default(), addresses)
     }
 
-    /// The same for shards that are bound to these addresses.
+    /// The same for shards that relay to each other: they run in this start of the node, at these addresses.
     #[must_use]
-    pub fn with_addresses(node: NodeId, mut shards: Vec<SocketAddr>) -> Self {
+    pub fn with_addresses(node: NodeId, boot: BootId, mut shards: Vec<SocketAddr>) -> Self {
         for address in shards
             .iter_mut()
             .filter(|address| address.ip().is_unspecified())
@@ -83,6 +86,7 @@ impl Reconciler {
         }
         Self {
             node,
+            boot,
             links: vec![BTreeMap::new(); shards.len()],
             shards,
             lost: BTreeSet::new(),
@@ -268,10 +272,10 @@ impl Reconciler {
             let address = (0..)
                 .zip(&self.shards)
                 .find(|(shard, _)| sibling(*shard) == node);
-            if let Some(((_, address), own)) = address.zip(state.node(self.node)) {
+            if let Some((_, address)) = address {
                 order(Command::SetLink {
                     node,
-                    boot: own.boot,
+                    boot: self.boot,
                     address: *address,
                 });
             }

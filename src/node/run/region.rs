@@ -71,6 +71,7 @@ impl Region {
         let outcomes = Outcomes::default();
         let follower = Follower {
             node: start.id,
+            boot: start.boot,
             group: group.clone(),
             hub: member.hub.clone(),
             mesh: member.mesh.clone(),

@@ -211,3 +211,18 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
     assert_eq!(told(&orders), ["end TR_alice"]);
     assert!(!Reconciler::may_wait(&orders[0], &log.state));
 }
+
+#[test]
+fn shards_link_with_this_start_while_the_log_names_the_one_before() {
+    let log = Log::new(1);
+    let addresses = vec![(Ipv4Addr::LOCALHOST, 0).into(); 2];
+    let restarted = Reconciler::with_addresses(NodeId(1), BootId(2), addresses);
+    let wanted = Told {
+        outgoing: [("TR_anna".into(), sibling(1))].into(),
+        ..Told::default()
+    };
+    let mut orders = Vec::new();
+    let relays = [&Told::default(), &wanted];
+    restarted.compare((&"r".into(), 0), relays, &log.state, &mut orders);
+    assert_eq!(told(&orders)[0], format!("link {}/2", sibling(1)));
+}
