@@ -13,6 +13,7 @@ use std::os::fd::AsRawFd;
 
 use flotilla_media::path::{Local, PathKind};
 use flotilla_media::transmit::{Datagram, TransmitQueue};
+use socket2::SockAddr;
 
 use super::group::Groups;
 use super::{Offload, Sent, mapped, send_single, wait_for_room};
@@ -109,7 +110,7 @@ struct Piece {
 /// The kernel's view; filled in anew for each call.
 struct Kernel {
     headers: Box<[libc::mmsghdr]>,
-    names: Vec<(Name, libc::socklen_t)>,
+    names: Vec<SockAddr>,
     iovecs: Vec<libc::iovec>,
     controls: Box<[Control]>,
 }
@@ -117,13 +118,6 @@ struct Kernel {
 #[expect(unsafe_code, reason = "the pointers are only used within a call")]
 // SAFETY: the pointers are written and used within `Kernel::send`, by the thread that runs it.
 unsafe impl Send for Kernel {}
-
-/// A destination. It takes a fifth of a `sockaddr_storage`, and one is written for each message.
-#[repr(C)]
-union Name {
-    v4: libc::sockaddr_in,
-    v6: libc::sockaddr_in6,
-}
 
 /// Control data with a segment size.
 #[derive(Clone, Copy)]
@@ -395,7 +389,7 @@ impl Kernel {
         self.names.clear();
         self.iovecs.clear();
         self.names.extend(messages.iter().map(|message| {
-            Name::of(if is_ipv6 {
+            SockAddr::from(if is_ipv6 {
                 mapped(message.to)
             } else {
                 message.to
@@ -413,12 +407,12 @@ impl Kernel {
             .iter_mut()
             .zip(&mut *self.controls)
             .zip(&self.names);
-        for (message, ((header, control), (name, name_len))) in messages.iter().zip(kernel) {
+        for (message, ((header, control), name)) in messages.iter().zip(kernel) {
             let iovecs = &mut self.iovecs[message.pieces.0..message.pieces.1];
             header.msg_len = 0;
             header.msg_hdr = zeroed();
-            header.msg_hdr.msg_name = std::ptr::from_ref(name).cast_mut().cast();
-            header.msg_hdr.msg_namelen = *name_len;
+            header.msg_hdr.msg_name = name.as_ptr().cast_mut().cast();
+            header.msg_hdr.msg_namelen = name.len();
             header.msg_hdr.msg_iov = iovecs.as_mut_ptr();
             header.msg_hdr.msg_iovlen = iovecs.len() as _;
             if message.datagrams > 1 {
@@ -448,29 +442,6 @@ impl Kernel {
             )
         };
         usize::try_from(taken).map_err(|_| io::Error::last_os_error())
-    }
-}
-
-impl Name {
-    /// With the bytes of it that count.
-    fn of(address: SocketAddr) -> (Self, libc::socklen_t) {
-        match address {
-            SocketAddr::V4(address) => {
-                let mut v4: libc::sockaddr_in = zeroed();
-                v4.sin_family = libc::AF_INET as _;
-                v4.sin_port = address.port().to_be();
-                v4.sin_addr.s_addr = address.ip().to_bits().to_be();
-                (Self { v4 }, mem::size_of_val(&v4) as _)
-            }
-            SocketAddr::V6(address) => {
-                let mut v6: libc::sockaddr_in6 = zeroed();
-                v6.sin6_family = libc::AF_INET6 as _;
-                v6.sin6_port = address.port().to_be();
-                v6.sin6_addr.s6_addr = address.ip().octets();
-                v6.sin6_scope_id = address.scope_id();
-                (Self { v6 }, mem::size_of_val(&v6) as _)
-            }
-        }
     }
 }
 
