@@ -41,6 +41,12 @@ pub(crate) const TRACK_HANDLE: std::ops::Range<usize> = 2..4;
 const TRACK_HEADER_LEN: usize = 12;
 
 impl DataOut {
+    /// Whether it is reliable and has its sender's number. Only such messages are sent again.
+    #[must_use]
+    pub fn is_numbered(&self) -> bool {
+        self.sequence != 0 && self.channel == Channel::Reliable
+    }
+
     /// For a packet of a data track: its publisher and track in a room.
     #[must_use]
     pub fn data_track<'a>(&self, room: &'a Room) -> Option<(&'a Participant, &'a TrackSid)> {

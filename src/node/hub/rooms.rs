@@ -162,7 +162,7 @@ impl LocalRoom {
     /// A message came through here.
     fn note(&mut self, from: Origin, sent: Sent) {
         let message = &sent.message;
-        if !is_numbered(message) {
+        if !message.is_numbered() {
             return;
         }
         raise(&mut self.passed, message);
@@ -177,11 +177,6 @@ impl LocalRoom {
         self.moved.retain(|_, (_, at)| is_recent(at));
         self.rejoined.retain(|_, at| is_recent(at));
     }
-}
-
-/// Whether a message is reliable and has its sender's number. Only such messages are sent again.
-fn is_numbered(message: &DataOut) -> bool {
-    message.sequence != 0 && message.channel == Channel::Reliable
 }
 
 /// The message's number, if it is its sender's highest.
@@ -635,7 +630,7 @@ impl Rooms {
         };
         match only {
             None if local.is_news(&message) => {
-                let late = (is_lost && is_numbered(&message)).then(|| sent.clone());
+                let late = (is_lost && message.is_numbered()).then(|| sent.clone());
                 local.note(origin, sent);
                 let sender = local.remote_senders.entry(message.from.clone());
                 let share = sender
@@ -735,7 +730,7 @@ impl Rooms {
     /// Who keeps a message that goes to nobody on another node, for the people of this one if it dies: the node
     /// that would take over its sender.
     fn keeper(&self, name: &RoomName, message: &DataOut) -> Option<NodeId> {
-        if !is_numbered(message) {
+        if !message.is_numbered() {
             return None;
         }
         let room = self.state.rooms.get(name)?;

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::{ParticipantSid, UnixMillis};
 
 use super::DataOut;
-use crate::media::Channel;
 
 /// Bytes kept for joiners; the oldest messages go first.
 const JOIN_BYTES_MAX: usize = 100_000;
@@ -78,7 +77,7 @@ impl Cache {
     /// Remembers a message, if it is one that is replayed, once.
     pub fn push(&mut self, sent: Sent) {
         let (at, message) = (sent.at, &sent.message);
-        if message.channel != Channel::Reliable || message.sequence == 0 {
+        if !message.is_numbered() {
             return;
         }
         let numbers = self.numbers.entry(message.from.clone()).or_default();
@@ -171,6 +170,7 @@ impl Nonces {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::media::Channel;
     use bytes::Bytes;
 
     fn message(sequence: u32, bytes: usize) -> Arc<DataOut> {

@@ -81,6 +81,17 @@ impl Again<'_> {
 }
 
 impl Rooms {
+    /// For a caller that holds no room meanwhile.
+    fn again(&mut self, now: Instant) -> Again<'_> {
+        Again {
+            now,
+            node: self.node,
+            state: &self.state,
+            revision: self.revision,
+            outgoing: &mut self.outgoing,
+        }
+    }
+
     /// A participant joined `age` ago, here or elsewhere. It gets what participants here have sent since then.
     /// As with LiveKit it gets nothing older: a client that joins anew has had that already.
     /// Messages of senders that have left are not sent, because the client would not know those senders.
@@ -351,21 +362,13 @@ impl Rooms {
     /// A message has arrived from a node that is lost by now. That node cannot repeat it for participants that have
     /// moved since, and their new homes have asked this node before it had the message.
     pub(super) fn replay_late(&mut self, now: Instant, name: &RoomName, sent: &Sent) {
-        let moved = self.recently_moved(now).into_iter();
-        let elsewhere = moved.filter(|(room, one)| room == name && one.home != self.node);
-        let Some(local) = self.rooms.get(name) else {
-            return;
-        };
-        let mut again = Again {
-            now,
-            node: self.node,
-            state: &self.state,
-            revision: self.revision,
-            outgoing: &mut self.outgoing,
-        };
+        let mut elsewhere = self.recently_moved(now);
+        elsewhere.retain(|(room, one)| room == name && one.home != self.node);
         for (_, moved) in elsewhere {
-            if is_for(sent, &moved, local.rejoined.get(&moved.sid).copied()) {
-                again.hand_on(name, sent, moved.home, &moved.sid);
+            let local = self.rooms.get(name);
+            let rejoined = local.and_then(|local| local.rejoined.get(&moved.sid));
+            if is_for(sent, &moved, rejoined.copied()) {
+                self.again(now).hand_on(name, sent, moved.home, &moved.sid);
             }
         }
     }
@@ -440,14 +443,8 @@ impl Rooms {
                 .unwrap_or_default();
             for sent in &sent {
                 if let Some(keeper) = self.keeper(&name, &sent.message) {
-                    let mut again = Again {
-                        now,
-                        node: self.node,
-                        state: &self.state,
-                        revision: self.revision,
-                        outgoing: &mut self.outgoing,
-                    };
-                    again.hand_on(&name, sent, keeper, &sent.message.from);
+                    self.again(now)
+                        .hand_on(&name, sent, keeper, &sent.message.from);
                 }
             }
         }

@@ -46,3 +46,28 @@ async fn a_new_client_under_an_old_sid_never_gets_the_former_clients_messages() 
     rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     assert_eq!(numbers(&mut rooms), [3], "also when it moves");
 }
+
+#[tokio::test]
+async fn a_participant_that_moves_gets_nothing_from_before_its_join() {
+    let mut world = World::of_version(BEFORE);
+    let _anna = world.join("anna");
+    world.apply(fixture::join("r", "ben", 2));
+    let (mut rooms, now) = (world.rooms_at(NodeId(1)), Instant::now());
+    let state = Arc::new(world.state.clone());
+    for (sequence, at) in [(1, UnixMillis(WALL.0 - 1)), (2, WALL)] {
+        let change = Change {
+            revision: state.revision,
+            log_index: state.revision.0,
+            at,
+            events: Vec::new(),
+            before: state.clone(),
+            state: state.clone(),
+        };
+        rooms.pass_on(now, WALL, &Arc::new(change));
+        say(&mut rooms, now, message("anna", sequence, &[]));
+    }
+    rooms.take_outgoing();
+    let moves = vec![world.to("ben", 3)];
+    rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    assert_eq!(numbers(&mut rooms), [2]);
+}
