@@ -4,7 +4,8 @@
 //! the frame type the client used last, because answers go out in the same.
 
 use bytes::Bytes;
-use livekit_protocol::{SignalRequest, SignalResponse};
+use flotilla_model::id::UnixMillis;
+use livekit_protocol::{Pong, SignalRequest, SignalResponse, signal_request, signal_response};
 use prost::Message as _;
 use thiserror::Error;
 
@@ -15,6 +16,20 @@ pub enum Frame {
     Binary(Bytes),
     /// Protojson.
     Text(String),
+}
+
+/// The answer to a ping of either kind; `None` for any other request.
+#[must_use]
+pub fn pong_for(request: &SignalRequest, now: UnixMillis) -> Option<signal_response::Message> {
+    let timestamp = crate::convert::millis(now);
+    match request.message.as_ref()? {
+        signal_request::Message::Ping(_) => Some(signal_response::Message::Pong(timestamp)),
+        signal_request::Message::PingReq(ping) => Some(signal_response::Message::PongResp(Pong {
+            last_ping_timestamp: ping.timestamp,
+            timestamp,
+        })),
+        _ => None,
+    }
 }
 
 /// Why a frame is refused; the connection closes.

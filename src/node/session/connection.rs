@@ -1,14 +1,15 @@
 //! One signal connection: a WebSocket, pumped by its own task between the client and its session.
 //!
 //! What a client does not read waits here, up to a number of responses and of bytes. Then the connection closes,
-//! and the session waits for the client to resume.
+//! and the session waits for the client to resume. This task answers the pings of a quiet client itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::extract::ws::{CloseFrame, Message as Frame, WebSocket};
-use flotilla_signal::proto::SignalResponse;
+use flotilla_model::id::UnixMillis;
+use flotilla_signal::proto::{SignalRequest, SignalResponse};
 use flotilla_signal::wire::{self, Codec};
 use futures_util::SinkExt as _;
 use prost::Message as _;
@@ -17,6 +18,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::inbox::{Inbox, Message};
+use crate::clock::wall_clock_ms;
 use crate::memory::{Budget, Share};
 use crate::telemetry::Metrics;
 
@@ -24,6 +26,8 @@ use crate::telemetry::Metrics;
 const OUTGOING_MAX: usize = 1024;
 /// How often the server pings a silent client. SDKs send their own pings more often.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after a request in which pings go through the session, so that a pong does not overtake its answer.
+const QUIET: Duration = Duration::from_secs(1);
 /// Longest time that one write may take while the client goes on reading. One that stops is cut off earlier, by
 /// [`crate::tcp::stream::Stream`].
 const WRITE_MAX: Duration = Duration::from_secs(60);
@@ -196,6 +200,7 @@ impl ConnectionIds {
                 inbox,
                 config,
                 unread: of_pump.clone(),
+                quiet_from: None,
             };
             let ended = tokio::select! {
                 reason = pump.run(responses) => Some(reason),
@@ -232,6 +237,8 @@ struct Pump {
     inbox: Inbox,
     config: SocketConfig,
     unread: Arc<Unread>,
+    /// From when on pings need not wake the session. `None` before its first response, and while the socket closes.
+    quiet_from: Option<Instant>,
 }
 
 impl Pump {
@@ -254,6 +261,7 @@ impl Pump {
                     Some(Outgoing::Response(response, waiting)) => {
                         drop(waiting);
                         let begun = Instant::now();
+                        self.quiet_from.get_or_insert(begun + QUIET);
                         if !self.write(&response).await {
                             return self.last_words().await;
                         }
@@ -307,6 +315,7 @@ impl Pump {
     }
 
     async fn hear_out(&mut self, longest: Duration) -> &'static str {
+        self.quiet_from = None;
         let reading = async {
             while let Some(Ok(frame)) = self.socket.recv().await {
                 if let Some(end) = self.take(frame).await {
@@ -335,6 +344,13 @@ impl Pump {
         };
         match request {
             Ok(request) => {
+                // If the write fails, the session's own pong fails too and ends the connection.
+                if let Some(pong) = self.pong_for(&request)
+                    && self.write(&pong).await
+                {
+                    return None;
+                }
+                self.quiet_from = self.quiet_from.map(|_| Instant::now() + QUIET);
                 let message = Message::Request {
                     connection: self.id,
                     request: Box::new(request),
@@ -351,6 +367,16 @@ impl Pump {
                 Some("refused message")
             }
         }
+    }
+
+    /// The answer to a ping that need not wake the session. A session that falls behind gets its pings,
+    /// so its client misses the pongs and resumes.
+    fn pong_for(&self, request: &SignalRequest) -> Option<SignalResponse> {
+        if self.quiet_from? > Instant::now() || !self.inbox.keeps_up() {
+            return None;
+        }
+        let message = Some(wire::pong_for(request, UnixMillis(wall_clock_ms()))?);
+        Some(SignalResponse { message })
     }
 
     async fn failed(&mut self, error: &axum::Error) -> &'static str {

@@ -157,6 +157,12 @@ impl Inbox {
         self.queue.capacity() > RESERVED && self.queue.try_send(message).is_ok()
     }
 
+    /// Whether the session is there and has taken all that was sent to it.
+    #[must_use]
+    pub fn keeps_up(&self) -> bool {
+        !self.queue.is_closed() && self.queue.capacity() == INBOX_MAX
+    }
+
     /// For a sender that can wait, such as the client's own socket. Returns whether the session is
     /// still there.
     pub async fn send(&self, message: Message) -> bool {

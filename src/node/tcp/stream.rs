@@ -38,7 +38,7 @@ pub struct Patience {
     pub silence: Option<Duration>,
     /// Without reading what is written to it.
     pub unread: Duration,
-    /// Acknowledge at once what arrives. SDKs on the Rust core hold back a small message until the one before is
+    /// Acknowledge what has arrived before waiting for more. SDKs on the Rust core hold back a small message until the one before is
     /// acknowledged (Nagle's algorithm), and lose it if they close the connection meanwhile. The kernel takes up to
     /// 40 ms for that by itself, in the hope of an answer to send along.
     pub acknowledge: bool,
@@ -136,6 +136,8 @@ pub struct Stream {
     /// When the client was last heard; `None`: never.
     heard: Option<Instant>,
     listening: Option<Pin<Box<Sleep>>>,
+    /// Bytes were read, and no write has carried their acknowledgement since.
+    owes_ack: bool,
     /// Since when the client has read nothing.
     unread_since: Option<Instant>,
     writing: Option<Pin<Box<Sleep>>>,
@@ -164,6 +166,7 @@ impl Stream {
             metrics,
             heard: None,
             listening: None,
+            owes_ack: false,
             unread_since: None,
             writing: None,
             headers: 0,
@@ -286,6 +289,7 @@ impl Stream {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         if written.is_ready() {
+            self.owes_ack = false;
             self.unread_since = None;
             if self.activity.phase() == Phase::Idle {
                 self.activity.touch();
@@ -330,14 +334,17 @@ impl AsyncRead for Stream {
                 read?;
                 self.heard = Some(Instant::now());
                 let bytes = buffer.filled().len() - before;
-                if bytes > 0 && self.patience.acknowledge {
+                self.owes_ack |= bytes > 0 && self.patience.acknowledge;
+                Poll::Ready(self.count_headers(bytes))
+            }
+            Poll::Pending => {
+                if std::mem::take(&mut self.owes_ack) {
                     // Without it the connection goes on as well, with delays.
                     #[cfg(target_os = "linux")]
                     let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
                 }
-                Poll::Ready(self.count_headers(bytes))
+                self.poll_silence(context).map(Err)
             }
-            Poll::Pending => self.poll_silence(context).map(Err),
         }
     }
 }

@@ -11,13 +11,12 @@ use livekit_protocol as proto;
 use proto::leave_request::Action;
 use proto::request_response::{Reason, Request};
 use proto::signal_request::Message as Asked;
-use proto::signal_response::Message;
 
 use super::core::{Core, Flow};
 use super::live::Live;
 use super::proposals::Purpose;
 use super::{CommitError, blobs, data_tracks, leave};
-use crate::convert;
+use crate::{convert, wire};
 
 /// Longest simulated speech.
 const SPEECH_MAX: Duration = Duration::from_secs(60);
@@ -43,16 +42,10 @@ impl Live {
             Some(Asked::Leave(_)) => return Flow::Leave(LeaveReason::ClientInitiated),
             Some(Asked::SyncState(state)) => return self.handle_sync_state(core, &state),
             Some(Asked::Simulate(scenario)) => return self.handle_simulate(core, now, scenario),
-            Some(Asked::Ping(_)) => {
-                let at = convert::millis(core.wall(now));
-                core.reply(Message::Pong(at));
-            }
-            Some(Asked::PingReq(ping)) => {
-                let timestamp = convert::millis(core.wall(now));
-                core.reply(Message::PongResp(proto::Pong {
-                    last_ping_timestamp: ping.timestamp,
-                    timestamp,
-                }));
+            Some(Asked::Ping(_) | Asked::PingReq(_)) => {
+                if let Some(pong) = wire::pong_for(&request, core.wall(now)) {
+                    core.reply(pong);
+                }
             }
             Some(Asked::UpdateMetadata(request)) => self.handle_metadata(core, request),
             Some(Asked::UpdateAudioTrack(request)) => self.handle_audio_track(core, request),

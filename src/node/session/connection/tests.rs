@@ -166,3 +166,47 @@ async fn a_farewell_is_heard_while_the_session_closes_the_connection() {
         "{first:?}"
     );
 }
+
+#[tokio::test]
+async fn a_ping_wakes_the_session_only_if_an_answer_may_be_due_or_it_is_behind() {
+    let (mut client, socket) = connect().await;
+    let (inbox, mut outlet) = Inbox::new();
+    let config = config(1 << 20, Budget::new(0));
+    let connection = ConnectionIds::default().open(socket, inbox.clone(), config);
+    let ping = |timestamp| {
+        let ping = proto::Ping { timestamp, rtt: 0 };
+        let message = Some(signal_request::Message::PingReq(ping));
+        tungstenite::Message::Binary(SignalRequest { message }.encode_to_vec().into())
+    };
+    let mut next = async || tokio::time::timeout(PATIENCE, outlet.receive()).await;
+    let is_request = |message| matches!(message, Ok(Some(Message::Request { .. })));
+
+    // Nothing may come before the answer to a join or a resume.
+    tokio::time::sleep(QUIET).await;
+    client.send(ping(1)).await.expect("sent");
+    assert!(is_request(next().await));
+    assert!(connection.send(large(1)));
+    client.next().await.expect("open").expect("a frame");
+
+    tokio::time::sleep(QUIET).await;
+    client.send(ping(2)).await.expect("sent");
+    let frame = tokio::time::timeout(PATIENCE, client.next()).await;
+    let frame = frame.expect("in time").expect("open").expect("a frame");
+    let answer = SignalResponse::decode(frame.into_data()).expect("a response");
+    assert!(
+        matches!(answer.message, Some(signal_response::Message::PongResp(pong))
+            if pong.last_ping_timestamp == 2 && pong.timestamp > 0),
+        "{answer:?}"
+    );
+    assert!(inbox.keeps_up(), "the session has not heard of it");
+
+    inbox.deliver(Message::LeaseHolds);
+    client.send(ping(3)).await.expect("sent");
+    // The answer to this shows that the ping before it has been read.
+    let behind = tungstenite::Message::Ping(Default::default());
+    client.send(behind).await.expect("sent");
+    let frame = client.next().await.expect("open").expect("a frame");
+    assert!(frame.is_pong(), "{frame:?}");
+    assert!(matches!(next().await, Ok(Some(Message::LeaseHolds))));
+    assert!(is_request(next().await));
+}
