@@ -47,6 +47,7 @@ use crate::peer::sctp::{DataCounts, DataLimits};
 use crate::peer::transport::TransportEvent;
 use crate::quota;
 use crate::relay::loan::Way;
+use crate::rtp::rtcp;
 use crate::stats::Stats;
 use crate::transmit::TransmitQueue;
 
@@ -251,6 +252,31 @@ impl Engine {
         }
     }
 
+    /// As [`Self::handle_datagram`], for a receiver report that has waited in a socket since `arrived`.
+    /// Returns whether it also asked for a repair, which should not have waited.
+    pub fn handle_report(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        from: Path,
+        bytes: &mut [u8],
+    ) -> bool {
+        if classify(bytes) != Class::Rtcp || self.addresses.get(from).is_none() {
+            self.handle_datagram(now, from, bytes);
+            return false;
+        }
+        match self.handle_rtcp(now, arrived, from, bytes) {
+            Ok(len) => rtcp::packets(&bytes[..len]).any(|packet| {
+                use rtcp::Packet::{Fir, Nack, Pli};
+                matches!(packet, Ok(Nack { .. } | Pli { .. } | Fir(_)))
+            }),
+            Err(reason) => {
+                self.discards.add(reason);
+                false
+            }
+        }
+    }
+
     /// A datagram of a client's. Whatever is of an unknown one is left as it was.
     fn handle_client(
         &mut self,
@@ -261,7 +287,7 @@ impl Engine {
     ) -> Result<(), Discard> {
         match class {
             Class::Rtp => self.handle_rtp(now, from, bytes),
-            Class::Rtcp => self.handle_rtcp(now, from, bytes),
+            Class::Rtcp => self.handle_rtcp(now, now, from, bytes).map(drop),
             Class::Stun => self.handle_stun(now, from, bytes),
             Class::Dtls => self.handle_dtls(now, from, bytes),
             Class::Relay | Class::Unknown => Err(Discard::UnknownProtocol),
@@ -446,7 +472,14 @@ impl Engine {
         Ok(())
     }
 
-    fn handle_rtcp(&mut self, now: Instant, from: Path, bytes: &mut [u8]) -> Result<(), Discard> {
+    /// Returns the length of the packet, which is decrypted in place.
+    fn handle_rtcp(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        from: Path,
+        bytes: &mut [u8],
+    ) -> Result<usize, Discard> {
         let id = self.addresses.get(from).ok_or(Discard::UnknownPeer)?;
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
         let receiver = peer.transport.receiver().ok_or(Discard::NotConnected)?;
@@ -456,8 +489,10 @@ impl Engine {
             return Err(Discard::LimitReached);
         }
         let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
-        let _ = self.router.handle_rtcp(now, id, &bytes[..len], &mut wire);
-        Ok(())
+        let _ = self
+            .router
+            .handle_rtcp_since(now, arrived, id, &bytes[..len], &mut wire);
+        Ok(len)
     }
 
     fn handle_stun(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {

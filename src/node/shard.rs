@@ -35,10 +35,12 @@ pub mod connection;
 mod connections;
 mod lapsed;
 mod priority;
+mod reports;
 
 use connection::Connection;
 use connections::Connections;
 use lapsed::{Lapsed, STOPPED, lateness};
+use reports::Reports;
 
 /// Orders waiting for the thread. When the queue is full the sender waits (sessions, reconciler) or
 /// drops (data that may be lost).
@@ -287,6 +289,7 @@ impl Shards {
                 Connections::new((config.node, index), datagrams_out, metrics.clone())?;
             let shard = Shard {
                 index,
+                reports: Reports::open(&socket),
                 socket,
                 beside: Vec::new(),
                 connections,
@@ -356,6 +359,7 @@ impl Shards {
 struct Shard {
     index: usize,
     socket: Socket,
+    reports: Option<Reports>,
     /// Those of the host's further addresses, and of addresses that move.
     beside: Vec<Socket>,
     connections: Connections,
@@ -426,6 +430,12 @@ impl Shard {
         loop {
             let wait = self.wait_time(engine);
             self.socket.watch_connections(self.connections.descriptor());
+            // Without a lease, each report tells that its client is still served here.
+            let reports = self.reports.as_ref();
+            let watched = reports
+                .filter(|reports| self.lapsed.is_some() || reports.pace.is_in_haste(self.turned));
+            self.socket
+                .watch_reports(watched.map(|reports| &reports.socket));
             self.socket.wait(&self.beside, wait)?;
             let now = Instant::now();
             self.check_lease(now, lateness(self.turned, wait, now));
@@ -447,6 +457,9 @@ impl Shard {
         let wake = [
             engine.deadline(),
             gather,
+            self.reports
+                .as_ref()
+                .and_then(|reports| reports.pace.deadline()),
             self.connections.deadline(self.turned),
         ]
         .into_iter()
@@ -554,6 +567,7 @@ impl Shard {
                 Err(error) => tracing::debug!(%error, "a socket of an address that moves"),
             }
         }
+        taken += self.take_reports(now, engine, reads_all)?;
         taken += self.take_datagrams_at(now, engine, None)?;
         if taken == 0
             && let Some(lapsed) = &mut self.lapsed
@@ -586,6 +600,31 @@ impl Shard {
         }
         self.metrics.datagrams_received.inc_by(taken as u64);
         taken
+    }
+
+    fn take_reports(
+        &mut self,
+        now: Instant,
+        engine: &mut Engine,
+        reads_all: bool,
+    ) -> io::Result<usize> {
+        let Some(reports) = &mut self.reports else {
+            return Ok(0);
+        };
+        if !(reads_all || self.socket.saw_reports() || reports.pace.is_due(now)) {
+            return Ok(0);
+        }
+        let taken = reports.read(now, |from, arrived, bytes| {
+            self.handling = Some(from);
+            if let Some(lapsed) = &mut self.lapsed {
+                lapsed.hear(now, from.remote());
+            }
+            engine.handle_report(now, arrived, from, bytes)
+        })?;
+        self.handling = None;
+        self.metrics.datagrams_received.inc_by(taken as u64);
+        self.send_if_nearly_full(engine);
+        Ok(taken)
     }
 
     fn take_datagrams_at(

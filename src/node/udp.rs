@@ -12,6 +12,8 @@ mod group;
 mod receive;
 #[cfg(target_os = "linux")]
 mod send;
+#[cfg(target_os = "linux")]
+mod steering;
 #[cfg(test)]
 mod tests;
 
@@ -21,7 +23,7 @@ use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use flotilla_media::path::{Local, PathKind};
 use flotilla_media::transmit::TransmitQueue;
@@ -37,6 +39,8 @@ const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// comes in, less loses packets of key frames.
 const ROOM_WAIT: Duration = Duration::from_millis(1);
 const CONNECTIONS_LINE: usize = 2;
+const REPORTS_LINE: usize = 3;
+const FIRST_BESIDE_LINE: usize = 4;
 
 /// How much the kernel may be asked to do in one call.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -57,7 +61,7 @@ pub struct Socket {
     wake: UnixStream,
     waker: Waker,
     io: Io,
-    /// What [`Self::wait`] polls: the wake-up line, this socket, the connections, the sockets beside it.
+    /// What [`Self::wait`] polls: the wake-up line, this socket, the connections, the reports, the sockets beside it.
     lines: Vec<libc::pollfd>,
 }
 
@@ -133,6 +137,27 @@ impl Socket {
         Ok(socket)
     }
 
+    /// Opens a second socket at this one's address. From now on it gets the datagrams that begin with an
+    /// RTCP receiver report, and tells when they arrived. Another node still cannot bind the port.
+    ///
+    /// # Errors
+    /// The system's, where it cannot steer datagrams. This socket then gets all of them, as before.
+    pub fn divert_reports(&self) -> io::Result<Self> {
+        #[cfg(not(target_os = "linux"))]
+        return Err(io::ErrorKind::Unsupported.into());
+        #[cfg(target_os = "linux")]
+        {
+            let address = self.local_address()?;
+            let raw = raw_socket(address)?;
+            steering::divert_reports(&self.socket, &raw)?;
+            // With GRO, because the kernel may ask either socket whether to join a sender's datagrams.
+            let (mut reports, _) = Self::open(raw, address, Offload::Segments)?;
+            receive::enable_timestamps(&reports.socket)?;
+            reports.local = self.local;
+            Ok(reports)
+        }
+    }
+
     /// As [`Self::bind`], using no more than `most`.
     ///
     /// # Errors
@@ -154,7 +179,7 @@ impl Socket {
             pending: Arc::new(AtomicBool::new(false)),
         };
         let socket = Self {
-            lines: [wake.as_raw_fd(), socket.as_raw_fd(), -1]
+            lines: [wake.as_raw_fd(), socket.as_raw_fd(), -1, -1]
                 .map(readable)
                 .into(),
             io: Io::new(&socket, address, most),
@@ -203,7 +228,7 @@ impl Socket {
         } else {
             timeout
         };
-        self.lines.truncate(CONNECTIONS_LINE + 1);
+        self.lines.truncate(FIRST_BESIDE_LINE);
         self.lines
             .extend(beside.iter().map(|one| readable(one.socket.as_raw_fd())));
         wait_for(&mut self.lines, timeout)?;
@@ -222,6 +247,17 @@ impl Socket {
         self.lines[CONNECTIONS_LINE].fd = poll.unwrap_or(-1);
     }
 
+    /// Lets the socket of [`Self::divert_reports`] end [`Self::wait`] too; `None`: reports end no wait.
+    pub fn watch_reports(&mut self, reports: Option<&Self>) {
+        self.lines[REPORTS_LINE].fd = reports.map_or(-1, |reports| reports.socket.as_raw_fd());
+    }
+
+    /// Whether the last wait saw a report.
+    #[must_use]
+    pub fn saw_reports(&self) -> bool {
+        self.lines[REPORTS_LINE].revents != 0
+    }
+
     /// Whether the last wait saw an event of a connection.
     #[must_use]
     pub fn saw_connections(&self) -> bool {
@@ -231,7 +267,7 @@ impl Socket {
     /// Whether the last wait saw a datagram at this one of the sockets beside it.
     #[must_use]
     pub fn saw_datagram(&self, beside: &[Self], at: usize) -> bool {
-        let line = self.lines.get(CONNECTIONS_LINE + 1 + at);
+        let line = self.lines.get(FIRST_BESIDE_LINE + at);
         line.is_some_and(|line| line.revents != 0) || beside[at].has_more()
     }
 
@@ -255,10 +291,24 @@ impl Socket {
     /// The system's. Errors of earlier sends that the kernel reports here are skipped.
     pub fn receive(
         &mut self,
-        handle: impl FnMut(SocketAddr, &mut [u8]) -> bool,
+        mut handle: impl FnMut(SocketAddr, &mut [u8]) -> bool,
+    ) -> io::Result<usize> {
+        self.receive_timed(|from, _, bytes| handle(from, bytes))
+    }
+
+    /// As [`Self::receive`], with the time of arrival where the socket tells it.
+    ///
+    /// # Errors
+    /// The system's. Errors of earlier sends that the kernel reports here are skipped.
+    pub fn receive_timed(
+        &mut self,
+        mut handle: impl FnMut(SocketAddr, Option<SystemTime>, &mut [u8]) -> bool,
     ) -> io::Result<usize> {
         match &mut self.io {
-            Io::Single { buffer } => receive_single(&self.socket, &mut buffer[..], handle),
+            Io::Single { buffer } => {
+                let handle = |from, bytes: &mut [u8]| handle(from, None, bytes);
+                receive_single(&self.socket, &mut buffer[..], handle)
+            }
             #[cfg(target_os = "linux")]
             Io::Batched { receiver, .. } => receiver.receive(&self.socket, BATCH_MAX, handle),
         }
@@ -366,6 +416,22 @@ pub(crate) fn raw_socket(address: SocketAddr) -> io::Result<RawSocket> {
     #[cfg(target_os = "linux")]
     send::never_fragment(&raw, address.is_ipv6());
     Ok(raw)
+}
+
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "the standard library lacks these options")]
+fn set_option<T>(
+    socket: &impl std::os::fd::AsRawFd,
+    level: libc::c_int,
+    option: libc::c_int,
+    value: &T,
+) -> io::Result<()> {
+    let (pointer, len) = (std::ptr::from_ref(value), size_of::<T>() as libc::socklen_t);
+    // SAFETY: `value` is live and the length is its own. The kernel only reads, and checks what it reads.
+    match unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, pointer.cast(), len) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 fn send_single(

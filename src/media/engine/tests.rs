@@ -3,6 +3,7 @@
 mod allocations;
 mod going_on;
 mod loans;
+mod reports;
 mod takeover;
 mod world;
 
@@ -16,7 +17,7 @@ use crate::codec::red;
 use crate::command::{Channel, Quirks, Settings};
 use crate::peer::sdp::tests::captures;
 use crate::peer::sdp::{self, Description, Direction};
-use world::{Seen, World, engine_address, rtp, seen, track};
+use world::{Seen, World, engine_address, nack, rtp, seen, track};
 
 const JS_VIDEO_CID: &str = "1c40ce2e-9acf-467d-b58f-8595be7a2456";
 const JS_AUDIO_CID: &str = "bb08be43-dfa6-4423-9113-aa30e25b48f5";
@@ -50,6 +51,14 @@ fn publisher(world: &mut World, engine: usize) -> usize {
     world.offer(client, captures::JS_V1_BOTH);
     world.run(MOMENT);
     assert!(world.clients[client].is_connected());
+    client
+}
+
+fn subscriber(world: &mut World, engine: usize) -> usize {
+    let client = world.client(engine, PeerRole::Single);
+    world.subscribe(client, "TR_AM");
+    world.subscribe(client, "TR_VC");
+    world.offer(client, captures::PY_V1_JOIN);
     client
 }
 

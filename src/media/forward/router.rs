@@ -511,7 +511,22 @@ impl Router {
         packet: &[u8],
         wire: &mut W,
     ) -> Result<(), Discard> {
-        let result = self.receive_rtcp(now, peer, packet, wire);
+        self.handle_rtcp_since(now, now, peer, packet, wire)
+    }
+
+    /// As [`Self::handle_rtcp`], for a packet that has waited since `arrived`.
+    ///
+    /// # Errors
+    /// Why the rest of it was not used; it has been counted.
+    pub fn handle_rtcp_since<W: Wire>(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        peer: PeerId,
+        packet: &[u8],
+        wire: &mut W,
+    ) -> Result<(), Discard> {
+        let result = self.receive_rtcp(now, arrived, peer, packet, wire);
         self.counted(result)
     }
 

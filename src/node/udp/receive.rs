@@ -5,8 +5,9 @@ use std::io;
 use std::mem::{self, MaybeUninit};
 use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
 use std::os::fd::AsRawFd as _;
+use std::time::{Duration, SystemTime};
 
-use super::{canonical, is_of_a_send};
+use super::{canonical, is_of_a_send, set_option};
 
 /// Messages in one call. More brings nothing measurable and takes 64 kB each.
 const MESSAGES: usize = 32;
@@ -16,27 +17,17 @@ const MESSAGES_FEW: usize = 4;
 const JOINED_BYTES_MAX: usize = 65_536;
 /// What a message of one datagram may have here; longer ones are cut and then of no use.
 const SINGLE_BYTES_MAX: usize = 2048;
-/// Words of control data for a message: one `UDP_GRO` with room to spare.
+/// Words of control data for a message: one `UDP_GRO` and one time of arrival.
 const CONTROL_WORDS: usize = 8;
 
 /// Asks the kernel to join datagrams; whether it does.
 pub(super) fn enable_gro(socket: &UdpSocket) -> bool {
-    set_option(socket, libc::UDP_GRO, 1)
+    set_option(socket, libc::SOL_UDP, libc::UDP_GRO, &1).is_ok()
 }
 
-#[expect(unsafe_code, reason = "the standard library has no such option")]
-fn set_option(socket: &UdpSocket, option: libc::c_int, value: libc::c_int) -> bool {
-    // SAFETY: `value` is a live `c_int` and the length is its own.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_UDP,
-            option,
-            std::ptr::from_ref(&value).cast(),
-            mem::size_of::<libc::c_int>() as libc::socklen_t,
-        )
-    };
-    result == 0
+/// Asks the kernel to say when each message arrived.
+pub(super) fn enable_timestamps(socket: &UdpSocket) -> io::Result<()> {
+    set_option(socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, &1)
 }
 
 /// Receives and hands over.
@@ -113,7 +104,7 @@ impl Receiver {
         &mut self,
         socket: &UdpSocket,
         most: usize,
-        mut handle: impl FnMut(SocketAddr, &mut [u8]) -> bool,
+        mut handle: impl FnMut(SocketAddr, Option<SystemTime>, &mut [u8]) -> bool,
     ) -> io::Result<usize> {
         let mut count = 0;
         loop {
@@ -141,13 +132,14 @@ impl Receiver {
     /// Hands over the rest of the current message; how many datagrams, and whether more are wanted.
     fn hand_over(
         &mut self,
-        handle: &mut impl FnMut(SocketAddr, &mut [u8]) -> bool,
+        handle: &mut impl FnMut(SocketAddr, Option<SystemTime>, &mut [u8]) -> bool,
     ) -> (usize, bool) {
         let header = &self.headers.messages[self.message];
         let len = header.msg_len as usize;
         let from = address(&self.names[self.message]);
         let cut = header.msg_hdr.msg_flags & libc::MSG_TRUNC != 0;
-        let segment = segment_size(&header.msg_hdr, &self.controls[self.message]).unwrap_or(len);
+        let told = Told::of(&header.msg_hdr, &self.controls[self.message]);
+        let segment = told.segment_bytes.unwrap_or(len);
         let start = self.message * self.message_bytes;
         let mut count = 0;
         if let Some(from) = from.filter(|_| !cut) {
@@ -157,7 +149,7 @@ impl Receiver {
                 let datagram = &mut self.buffer[start + self.offset..start + end];
                 self.offset = end;
                 count += 1;
-                if !handle(from, datagram) {
+                if !handle(from, told.arrived, datagram) {
                     self.finish_if(len);
                     return (count, false);
                 }
@@ -247,23 +239,43 @@ fn address(name: &libc::sockaddr_storage) -> Option<SocketAddr> {
     }
 }
 
-/// Bytes of each datagram of a joined message, the last of which may have fewer.
-#[expect(unsafe_code, reason = "control data is a C list")]
-fn segment_size(header: &libc::msghdr, control: &[u64; CONTROL_WORDS]) -> Option<usize> {
-    debug_assert_eq!(header.msg_control.cast_const(), control.as_ptr().cast());
-    // SAFETY: the kernel filled the control data that `header` points to and set its length; the
-    // macros stay within it.
-    unsafe {
-        let mut entry = libc::CMSG_FIRSTHDR(header);
-        while !entry.is_null() {
-            if (*entry).cmsg_level == libc::SOL_UDP && (*entry).cmsg_type == libc::UDP_GRO {
-                let size = libc::CMSG_DATA(entry)
-                    .cast::<libc::c_int>()
-                    .read_unaligned();
-                return usize::try_from(size).ok().filter(|size| *size > 0);
+/// What a message's control data says.
+#[derive(Default)]
+struct Told {
+    /// Bytes of each datagram of a joined message, the last of which may have fewer.
+    segment_bytes: Option<usize>,
+    arrived: Option<SystemTime>,
+}
+
+impl Told {
+    #[expect(unsafe_code, reason = "control data is a C list")]
+    fn of(header: &libc::msghdr, control: &[u64; CONTROL_WORDS]) -> Self {
+        debug_assert_eq!(header.msg_control.cast_const(), control.as_ptr().cast());
+        let mut told = Self::default();
+        // SAFETY: the kernel filled the control data that `header` points to and set its length; the
+        // macros stay within it, and level and type say what each entry holds.
+        unsafe {
+            let mut entry = libc::CMSG_FIRSTHDR(header);
+            while !entry.is_null() {
+                let data = libc::CMSG_DATA(entry);
+                match ((*entry).cmsg_level, (*entry).cmsg_type) {
+                    (libc::SOL_UDP, libc::UDP_GRO) => {
+                        let size = data.cast::<libc::c_int>().read_unaligned();
+                        told.segment_bytes = usize::try_from(size).ok().filter(|size| *size > 0);
+                    }
+                    (libc::SOL_SOCKET, libc::SCM_TIMESTAMPNS) => {
+                        told.arrived = wall_time(data.cast::<libc::timespec>().read_unaligned());
+                    }
+                    _ => {}
+                }
+                entry = libc::CMSG_NXTHDR(header, entry);
             }
-            entry = libc::CMSG_NXTHDR(header, entry);
         }
+        told
     }
-    None
+}
+
+fn wall_time(time: libc::timespec) -> Option<SystemTime> {
+    let since = Duration::new(time.tv_sec.try_into().ok()?, time.tv_nsec.try_into().ok()?);
+    SystemTime::UNIX_EPOCH.checked_add(since)
 }

@@ -16,7 +16,7 @@ use flotilla_media::transmit::{Datagram, TransmitQueue};
 use socket2::SockAddr;
 
 use super::group::Groups;
-use super::{Offload, Sent, mapped, send_single, wait_for_room};
+use super::{Offload, Sent, mapped, send_single, set_option, wait_for_room};
 
 /// Messages in one call.
 const MESSAGES: usize = 128;
@@ -53,23 +53,12 @@ pub(super) fn knows_gso(socket: &UdpSocket) -> bool {
 /// path. Then it need not choose an identifier for fragments, which took a tenth of the time of a call. What
 /// does not fit the path is lost; browsers keep media below 1,200 bytes because that fits every path.
 /// Where the option is refused, all works as before.
-#[expect(unsafe_code, reason = "the standard library has no such option")]
 pub(super) fn never_fragment(socket: &impl AsRawFd, is_ipv6: bool) {
-    let value: libc::c_int = libc::IP_PMTUDISC_PROBE;
     let ipv4 = (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER);
     // An IPv6 socket has both: it may send to IPv4 addresses.
     let ipv6 = (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER);
     for (level, option) in [Some(ipv4), is_ipv6.then_some(ipv6)].into_iter().flatten() {
-        // SAFETY: `value` is live, and the length is its own.
-        unsafe {
-            libc::setsockopt(
-                socket.as_raw_fd(),
-                level,
-                option,
-                std::ptr::from_ref(&value).cast(),
-                mem::size_of_val(&value) as libc::socklen_t,
-            );
-        }
+        let _ = set_option(socket, level, option, &libc::IP_PMTUDISC_PROBE);
     }
 }
 

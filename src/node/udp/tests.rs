@@ -278,3 +278,50 @@ fn what_is_forbidden_in_the_last_moment_stays_here() {
         assert_eq!(drain(&mut receiver, 10).len(), 10);
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn receiver_reports_go_to_their_own_socket_and_all_else_stays() {
+    let reports: [&[u8]; 2] = [&[0x80, 201, 0, 1, 0, 0, 0, 1], &[0x9f, 201]];
+    let others: [&[u8]; 7] = [
+        // A sender report, a NACK, a PLI and RTP.
+        &[0x80, 200, 0, 6],
+        &[0x81, 205, 0, 3],
+        &[0x81, 206, 0, 2],
+        &[0x80, 96, 0, 201],
+        // Other protocols, and too short for a type.
+        &[0x00, 201, 0, 0],
+        &[0xc0, 201, 0, 0],
+        &[0x80],
+    ];
+    for (address, is_shared) in [
+        ("127.0.0.1:0", false),
+        ("0.0.0.0:0", true),
+        ("[::]:0", false),
+    ] {
+        let (mut main, _, bound) = bind(address, Offload::Segments);
+        if is_shared {
+            main.allow_beside().expect("allowed");
+        }
+        let mut second = main.divert_reports().expect("a second socket");
+        if is_shared {
+            let further = SocketAddr::from(([127, 0, 0, 2], bound.port()));
+            Socket::bind_beside(further, 1).expect("a further address");
+        }
+        let taken = Socket::bind(bound).err().map(|error| error.kind());
+        assert_eq!(taken, Some(io::ErrorKind::AddrInUse));
+        // Without the program the kernel would choose by the sender's port.
+        for _ in 0..8 {
+            let client = UdpSocket::bind("127.0.0.1:0").expect("bind");
+            for datagram in reports.iter().chain(&others) {
+                let to = ("127.0.0.1", bound.port());
+                client.send_to(datagram, to).expect("send");
+            }
+            for (socket, expected) in [(&mut second, &reports[..]), (&mut main, &others[..])] {
+                let seen = drain(socket, expected.len());
+                let seen: Vec<_> = seen.iter().map(|(_, bytes)| &bytes[..]).collect();
+                assert_eq!(seen, expected, "at {address}");
+            }
+        }
+    }
+}

@@ -74,14 +74,6 @@ fn sealed(world: &mut World, client: usize, number: u16) -> Vec<Vec<u8>> {
     packets
 }
 
-fn subscriber(world: &mut World, engine: usize) -> usize {
-    let client = world.client(engine, PeerRole::Single);
-    world.subscribe(client, "TR_AM");
-    world.subscribe(client, "TR_VC");
-    world.offer(client, captures::PY_V1_JOIN);
-    client
-}
-
 #[test]
 fn the_counter_counts() {
     let before = ALLOCATIONS.get();
@@ -177,13 +169,4 @@ fn relaying_allocates_nothing_at_either_end() {
         "{relayed} {delivered}"
     );
     assert_eq!(allocations, 0, "in {relayed} packets relayed");
-}
-
-/// A generic NACK for one packet (RFC 4585 §6.2.1).
-fn nack(ssrc: u32, sequence: u16) -> Vec<u8> {
-    let mut packet = vec![0x81, 205, 0, 3, 0, 0, 0, 1];
-    packet.extend(ssrc.to_be_bytes());
-    packet.extend(sequence.to_be_bytes());
-    packet.extend([0, 0]);
-    packet
 }

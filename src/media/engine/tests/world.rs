@@ -745,3 +745,12 @@ pub(super) fn seen(packet: &[u8]) -> Seen {
         payload: packet[start..].to_vec(),
     }
 }
+
+/// A generic NACK for one packet (RFC 4585 §6.2.1).
+pub(super) fn nack(ssrc: u32, sequence: u16) -> Vec<u8> {
+    let mut packet = vec![0x81, 205, 0, 3, 0, 0, 0, 1];
+    packet.extend(ssrc.to_be_bytes());
+    packet.extend(sequence.to_be_bytes());
+    packet.extend([0, 0]);
+    packet
+}

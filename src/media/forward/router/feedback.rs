@@ -16,9 +16,11 @@ use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, SenderInfo};
 use crate::stats::TrackSource;
 
 impl Router {
+    /// Round trips are measured up to `arrived`, because reports may have waited in a socket.
     pub(super) fn receive_rtcp<W: Wire>(
         &mut self,
         now: Instant,
+        arrived: Instant,
         peer: PeerId,
         compound: &[u8],
         wire: &mut W,
@@ -30,9 +32,9 @@ impl Router {
             match packet? {
                 Packet::SenderReport { ssrc, info, blocks } => {
                     self.note_sender_report(now, peer, ssrc, &info);
-                    self.note_blocks(now, peer, blocks);
+                    self.note_blocks(arrived, peer, blocks);
                 }
-                Packet::ReceiverReport { blocks, .. } => self.note_blocks(now, peer, blocks),
+                Packet::ReceiverReport { blocks, .. } => self.note_blocks(arrived, peer, blocks),
                 Packet::Nack { media, pairs } => self.retransmit(now, peer, media, pairs, wire),
                 Packet::Pli { media } => self.note_key_frame_request(peer, media),
                 Packet::Fir(entries) => {
@@ -92,7 +94,7 @@ impl Router {
         self.tracks.get_mut(*self.by_hash.get(hash)?)
     }
 
-    fn note_blocks(&mut self, now: Instant, peer: PeerId, blocks: Blocks<'_>) {
+    fn note_blocks(&mut self, arrived: Instant, peer: PeerId, blocks: Blocks<'_>) {
         for block in blocks {
             let track = self.sent_track(peer, block.ssrc);
             let Some(subscription) = track.and_then(|track| track.subscription_mut(peer)) else {
@@ -100,7 +102,7 @@ impl Router {
             };
             // Reports about the repair stream say nothing about the media.
             if subscription.ssrc() == Some(block.ssrc) {
-                subscription.cold.reports.received(now, &block);
+                subscription.cold.reports.received(arrived, &block);
                 subscription.drop_mid();
             }
         }
