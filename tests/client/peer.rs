@@ -137,8 +137,6 @@ struct Handler {
 
 /// Time between transport-wide feedback of a tapped client, as libwebrtc sends it.
 const FEEDBACK_INTERVAL: Duration = Duration::from_millis(100);
-/// Receiver reports come with one feedback of so many.
-const FEEDBACKS_PER_REPORT: usize = 10;
 
 #[async_trait::async_trait]
 impl PeerConnectionEventHandler for Handler {
@@ -206,7 +204,7 @@ async fn report(track: Arc<dyn TrackRemote>, streams: Arc<Streams>) {
         tick.tick().await;
         for ssrc in track.ssrcs().await {
             let mut packets = streams.feedback(ssrc);
-            if count.is_multiple_of(FEEDBACKS_PER_REPORT) {
+            if count.is_multiple_of(streams.feedbacks_per_report()) {
                 packets.extend(streams.report(ssrc));
             }
             if !packets.is_empty() && track.write_rtcp(packets).await.is_err() {

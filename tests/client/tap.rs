@@ -51,6 +51,7 @@ pub struct Tap {
     packets: AtomicU64,
     bytes: AtomicU64,
     missing: AtomicI64,
+    reports_often: bool,
 }
 
 /// Readings of a [`Tap`]; differences of two are what happened between them.
@@ -65,6 +66,16 @@ pub struct Reading {
 }
 
 impl Tap {
+    /// `reports_often`: its clients send five receiver reports a second, not one. libwebrtc does while it
+    /// estimates the bandwidth.
+    #[must_use]
+    pub fn new(reports_often: bool) -> Self {
+        Self {
+            reports_often,
+            ..Self::default()
+        }
+    }
+
     /// The counters now.
     #[must_use]
     pub fn read(&self) -> Reading {
@@ -190,6 +201,11 @@ impl Streams {
             packets.push(Box::new(RawPacket(Bytes::copy_from_slice(&buffer[..len]))));
         }
         packets
+    }
+
+    /// Receiver reports come with one feedback of so many.
+    pub(super) fn feedbacks_per_report(&self) -> usize {
+        if self.tap.reports_often { 2 } else { 10 }
     }
 
     /// A receiver report.

@@ -224,6 +224,9 @@ impl Side {
         if arguments.bare {
             client.arg("--bare");
         }
+        if arguments.frequent_reports {
+            client.arg("--frequent-reports");
+        }
         let mut client = client
             .args(["--client", &format!("http://{SERVER_ADDRESS}:{PORT}")])
             .arg("--certificate")

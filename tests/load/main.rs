@@ -59,6 +59,9 @@ struct Arguments {
     /// SDKs all have. Cheaper for servers that use them.
     #[arg(long)]
     bare: bool,
+    /// Subscribers send five receiver reports a second, not one. The Python SDK sends about as many.
+    #[arg(long)]
+    frequent_reports: bool,
     /// Binary of another build of Flotilla to measure beside.
     #[arg(long)]
     against: Option<PathBuf>,

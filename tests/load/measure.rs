@@ -111,7 +111,7 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
     let load = Load {
         url: url.to_owned(),
         is_bare: arguments.bare,
-        tap: Arc::default(),
+        tap: Arc::new(Tap::new(arguments.frequent_reports)),
         tunnel: tunnel(scene.access(), arguments)?,
     };
     let tap = &load.tap;
