@@ -20,10 +20,13 @@ demo: page ## three local nodes and a page to make a call in; REGIONS=3: three r
 	cargo build --package flotilla-node --bin flotilla
 	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
 
-test: setup build ## installs what is needed, then runs every test
+# The SDK tests mostly wait, so the Rust tests are built meanwhile. One test among the first targets gives
+# the programs the features of `build`.
+test: setup page ## installs what is needed, then runs every test
+	cargo build --workspace --lib --bins --test tidy
+	tests/beside.sh 'RUSTC_WRAPPER=$${RUSTC_WRAPPER:-$$PWD/tests/rustc.sh} $(MAKE) build' $(MAKE) --old-file=build interop
 	cargo test --workspace --no-fail-fast
 	$(MAKE) powercut CUTS=20
-	$(MAKE) interop
 	$(MAKE) failover-smoke
 	$(MAKE) regions-smoke
 	$(MAKE) chaos-smoke

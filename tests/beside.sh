@@ -1,0 +1,16 @@
+#!/usr/bin/env bash
+# Runs a command, and beside it a second one that gets only the processor time that the first leaves.
+# Fails if either fails. The second one's output is shown only then.
+# usage: beside.sh 'SECOND' FIRST...
+set -euo pipefail
+log=$(mktemp)
+trap 'rm -f "$log"; [ -z "${second:-}" ] || kill -- "-$second" 2>/dev/null || true' EXIT
+
+# A kernel with autogroups shares time between sessions first, so the new session gets the lowest weight too.
+setsid chrt --idle 0 sh -c "echo 19 >/proc/self/autogroup; $1" >"$log" 2>&1 &
+second=$!
+"${@:2}"
+wait "$second" && status=0 || status=$?
+second=
+[ "$status" = 0 ] || cat "$log"
+exit "$status"
