@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs a command, and beside it a second one that gets only the processor time that the first leaves.
-# Fails if either fails. The second one's output is shown only then.
+# Fails if either fails. The second one's output is shown only if that one fails.
 # usage: beside.sh 'SECOND' FIRST...
 set -euo pipefail
 log=$(mktemp)
@@ -9,8 +9,8 @@ trap 'rm -f "$log"; [ -z "${second:-}" ] || kill -- "-$second" 2>/dev/null || tr
 # A kernel with autogroups shares time between sessions first, so the new session gets the lowest weight too.
 setsid chrt --idle 0 sh -c "echo 19 >/proc/self/autogroup; $1" >"$log" 2>&1 &
 second=$!
-"${@:2}"
-wait "$second" && status=0 || status=$?
+status=0
+"${@:2}" || status=$?
+wait "$second" || { status=$? && cat "$log"; }
 second=
-[ "$status" = 0 ] || cat "$log"
 exit "$status"

@@ -253,7 +253,7 @@ impl Engine {
     }
 
     /// As [`Self::handle_datagram`], for a receiver report that has waited in a socket since `arrived`.
-    /// Returns whether it also asked for a repair, which should not have waited.
+    /// Returns whether it should not have waited: it also asks for a repair, or is something else of a client.
     pub fn handle_report(
         &mut self,
         now: Instant,
@@ -261,9 +261,10 @@ impl Engine {
         from: Path,
         bytes: &mut [u8],
     ) -> bool {
-        if classify(bytes) != Class::Rtcp || self.addresses.get(from).is_none() {
+        let is_client = self.addresses.get(from).is_some();
+        if classify(bytes) != Class::Rtcp || !is_client {
             self.handle_datagram(now, from, bytes);
-            return false;
+            return is_client;
         }
         match self.handle_rtcp(now, arrived, from, bytes) {
             Ok(len) => rtcp::packets(&bytes[..len]).any(|packet| {

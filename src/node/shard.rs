@@ -608,22 +608,31 @@ impl Shard {
         engine: &mut Engine,
         reads_all: bool,
     ) -> io::Result<usize> {
-        let Some(reports) = &mut self.reports else {
-            return Ok(0);
-        };
-        if !(reads_all || self.socket.saw_reports() || reports.pace.is_due(now)) {
-            return Ok(0);
-        }
-        let taken = reports.read(now, |from, arrived, bytes| {
-            self.handling = Some(from);
-            if let Some(lapsed) = &mut self.lapsed {
-                lapsed.hear(now, from.remote());
+        let is_asked = reads_all || self.socket.saw_reports();
+        let mut taken = 0;
+        while let Some(reports) = &mut self.reports
+            && (is_asked || taken > 0 || reports.pace.is_due(now))
+        {
+            let mut was_urgent = false;
+            let count = reports.read(now, |from, arrived, bytes| {
+                self.handling = Some(from);
+                if let Some(lapsed) = &mut self.lapsed {
+                    lapsed.hear(now, from.remote());
+                }
+                was_urgent |= engine.handle_report(now, arrived, from, bytes);
+                !engine.is_backed_up()
+            })?;
+            if was_urgent {
+                reports.pace.hasten(now);
             }
-            engine.handle_report(now, arrived, from, bytes)
-        })?;
-        self.handling = None;
-        self.metrics.datagrams_received.inc_by(taken as u64);
-        self.send_if_nearly_full(engine);
+            self.handling = None;
+            taken += count;
+            self.metrics.datagrams_received.inc_by(count as u64);
+            if !engine.is_backed_up() {
+                break;
+            }
+            self.flush(engine);
+        }
         Ok(taken)
     }
 

@@ -137,8 +137,8 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Opens a second socket at this one's address. From now on it gets the datagrams that begin with an
-    /// RTCP receiver report, and tells when they arrived. Another node still cannot bind the port.
+    /// Opens a second socket at this one's address. From now on it gets routine RTCP receiver
+    /// reports, and tells when they arrived. Another node still cannot bind the port.
     ///
     /// # Errors
     /// The system's, where it cannot steer datagrams. This socket then gets all of them, as before.

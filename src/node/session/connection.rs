@@ -248,7 +248,6 @@ impl Pump {
         loop {
             tokio::select! {
                 frame = self.socket.recv() => {
-                    heard = Instant::now();
                     match frame {
                         Some(Ok(frame)) => if let Some(end) = self.take(frame).await {
                             return end;
@@ -256,6 +255,7 @@ impl Pump {
                         Some(Err(error)) => return self.failed(&error).await,
                         None => return "closed by the client",
                     }
+                    heard = Instant::now();
                 }
                 response = responses.recv() => match response {
                     Some(Outgoing::Response(response, waiting)) => {

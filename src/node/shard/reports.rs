@@ -1,7 +1,7 @@
 //! Receiver reports wait in a socket of their own, and the shard reads them in batches.
 //!
-//! Each viewer sends several a second, and waking up for one costs far more than reading it. Requests
-//! for repairs come without a report (RFC 5506), so they arrive at the main socket and do not wait.
+//! Each viewer sends several a second, and waking up for one costs far more than reading it. The kernel
+//! sends most requests for repairs to the main socket. One that comes here ends all waiting for a while.
 
 use std::io;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,14 +10,15 @@ use flotilla_media::path::{Path, PathKind};
 
 use crate::udp::Socket;
 
-/// Longest pause between two reads. An engine with tracks wakes up as often for its own timers.
+/// The pause between reads while few reports come. An engine with tracks wakes up as often for its own
+/// timers, so a report waits for one and a half of these at most.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Reports in one read that halve the pause. The kernel's default buffer holds some hundreds.
 const MANY: usize = 64;
 /// Reports in one read below which the pause doubles.
 const FEW: usize = 16;
-/// For how long no report waits, after a client has put a request for a repair behind one.
+/// For how long no report waits, after something urgent has waited.
 const HASTE: Duration = Duration::from_secs(60);
 /// A report that seems to have waited longer was stamped before the wall clock was set.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -40,8 +41,7 @@ impl Reports {
         })
     }
 
-    /// Hands over a batch, each with its time of arrival, and returns how many. `handle` says whether the
-    /// report also asked for a repair.
+    /// Hands over a batch, each with its time of arrival, until `handle` has enough (`false`). Returns how many.
     pub(super) fn read(
         &mut self,
         now: Instant,
@@ -49,15 +49,13 @@ impl Reports {
     ) -> io::Result<usize> {
         let kind = PathKind::Udp(self.socket.local());
         let (begun, wall) = (Instant::now(), SystemTime::now());
-        let mut was_urgent = false;
         let count = self.socket.receive_timed(|from, stamp, bytes| {
             let waited = stamp.and_then(|stamp| wall.duration_since(stamp).ok());
             let waited = waited.filter(|waited| *waited < WAIT_MAX);
             let arrived = waited.and_then(|waited| begun.checked_sub(waited));
-            was_urgent |= handle(Path::new(from, kind), arrived.unwrap_or(now), bytes);
-            true
+            handle(Path::new(from, kind), arrived.unwrap_or(now), bytes)
         })?;
-        self.pace.note_read(now, count, was_urgent);
+        self.pace.note_read(now, count);
         Ok(count)
     }
 }
@@ -88,21 +86,23 @@ impl Pace {
         now >= self.read_at + self.pause / 2
     }
 
-    /// When the shard has to wake up for a read; `None`: the engine's timers are often enough.
+    /// When the shard has to wake up for a read; `None`: it reads when it next wakes up.
     pub(super) fn deadline(&self) -> Option<Instant> {
         (self.pause < PAUSE_MAX).then(|| self.read_at + self.pause)
     }
 
-    fn note_read(&mut self, now: Instant, count: usize, was_urgent: bool) {
+    fn note_read(&mut self, now: Instant, count: usize) {
         self.read_at = now;
         if count >= MANY {
             self.pause = (self.pause / 2).max(PAUSE_MIN);
         } else if count < FEW {
             self.pause = (self.pause * 2).min(PAUSE_MAX);
         }
-        if was_urgent {
-            self.haste_until = now + HASTE;
-        }
+    }
+
+    /// Something has waited that should not have.
+    pub(super) fn hasten(&mut self, now: Instant) {
+        self.haste_until = now + HASTE;
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
                 count = ((next - now) * per_second).as_secs() as usize;
                 now = next;
                 assert!(pace.is_due(now));
-                pace.note_read(now, count, false);
+                pace.note_read(now, count);
                 assert!(!pace.is_due(now));
             }
             assert!(count < MANY, "{count} at {per_second} a second");
@@ -133,10 +133,9 @@ mod tests {
     fn a_request_behind_a_report_ends_the_waiting_for_a_while() {
         let now = Instant::now();
         let mut pace = Pace::new(now);
-        pace.note_read(now, 1, false);
         assert!(!pace.is_in_haste(now));
-        pace.note_read(now, 1, true);
-        pace.note_read(now + HASTE / 2, 1, false);
+        pace.hasten(now);
+        pace.note_read(now + HASTE / 2, 1);
         assert!(pace.is_in_haste(now + HASTE / 2));
         assert!(!pace.is_in_haste(now + HASTE));
     }
@@ -150,7 +149,8 @@ mod tests {
         // The kernel begins to stamp a moment after the first socket has asked for it.
         let is_stamped = (0..100).any(|_| {
             let to = main.local_address().expect("bound");
-            client.send_to(&[0x81, 201, 0, 7], to).expect("sent");
+            let report = [&[0x80, 201, 0, 1][..], &[0; 4 + 20]].concat();
+            client.send_to(&report, to).expect("sent");
             std::thread::sleep(PAUSE_MAX);
             let (now, mut waited) = (Instant::now(), Duration::ZERO);
             let read = reports.read(now, |_, arrived, _| {
@@ -159,6 +159,6 @@ mod tests {
             });
             read.expect("reads") == 1 && waited > PAUSE_MAX / 2
         });
-        assert!(is_stamped && reports.pace.is_in_haste(Instant::now()));
+        assert!(is_stamped);
     }
 }

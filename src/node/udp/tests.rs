@@ -281,24 +281,43 @@ fn what_is_forbidden_in_the_last_moment_stays_here() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn receiver_reports_go_to_their_own_socket_and_all_else_stays() {
-    let reports: [&[u8]; 2] = [&[0x80, 201, 0, 1, 0, 0, 0, 1], &[0x9f, 201]];
-    let others: [&[u8]; 7] = [
-        // A sender report, a NACK, a PLI and RTP.
-        &[0x80, 200, 0, 6],
-        &[0x81, 205, 0, 3],
-        &[0x81, 206, 0, 2],
-        &[0x80, 96, 0, 201],
-        // Other protocols, and too short for a type.
-        &[0x00, 201, 0, 0],
-        &[0xc0, 201, 0, 0],
-        &[0x80],
+fn routine_reports_go_to_their_own_socket_and_all_else_stays() {
+    // An RTCP packet of so many words less one, and more bytes.
+    let packet = |first: u8, kind: u8, words: u8, behind: usize| {
+        let mut bytes = vec![first, kind, 0, words];
+        bytes.resize((usize::from(words) + 1) * 4 + behind, 0);
+        bytes
+    };
+    // The lengths with REMB, and with a NACK before it, are those of the Python SDK.
+    let reports = [
+        packet(0x81, 201, 7, 20),
+        packet(0x80, 201, 1, 14),
+        packet(0x81, 201, 7, 44),
+        packet(0x82, 201, 13, 48),
+    ];
+    let others = [
+        // Reports with a NACK and REMB, with a NACK, and with a PLI.
+        packet(0x82, 201, 13, 64),
+        packet(0x81, 201, 7, 36),
+        packet(0x81, 201, 7, 32),
+        // Too long, and shorter than it says.
+        packet(0x9f, 201, 200, 20),
+        vec![0x81, 201, 0, 7],
+        // A sender report, a NACK, RTP and another protocol.
+        packet(0x80, 200, 6, 20),
+        packet(0x81, 205, 3, 20),
+        packet(0x80, 96, 7, 20),
+        packet(0xc1, 201, 7, 20),
+        vec![0x80],
     ];
     for (address, is_shared) in [
         ("127.0.0.1:0", false),
         ("0.0.0.0:0", true),
         ("[::]:0", false),
     ] {
+        if address == "[::]:0" && UdpSocket::bind(address).is_err() {
+            continue;
+        }
         let (mut main, _, bound) = bind(address, Offload::Segments);
         if is_shared {
             main.allow_beside().expect("allowed");
@@ -319,7 +338,7 @@ fn receiver_reports_go_to_their_own_socket_and_all_else_stays() {
             }
             for (socket, expected) in [(&mut second, &reports[..]), (&mut main, &others[..])] {
                 let seen = drain(socket, expected.len());
-                let seen: Vec<_> = seen.iter().map(|(_, bytes)| &bytes[..]).collect();
+                let seen: Vec<_> = seen.into_iter().map(|(_, bytes)| bytes).collect();
                 assert_eq!(seen, expected, "at {address}");
             }
         }

@@ -209,4 +209,8 @@ async fn a_ping_wakes_the_session_only_if_an_answer_may_be_due_or_it_is_behind()
     assert!(frame.is_pong(), "{frame:?}");
     assert!(matches!(next().await, Ok(Some(Message::LeaseHolds))));
     assert!(is_request(next().await));
+
+    // The session has caught up, but may still be answering that request.
+    client.send(ping(4)).await.expect("sent");
+    assert!(is_request(next().await));
 }
