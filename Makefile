@@ -20,7 +20,7 @@ demo: page ## three local nodes and a page to make a call in; REGIONS=3: three r
 	cargo build --package flotilla-node --bin flotilla
 	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
 
-# The SDK tests mostly wait, so the Rust tests are built meanwhile. One test among the first targets gives
+# The Rust tests are built in the time that the SDK tests leave. One test among the first targets gives
 # the programs the features of `build`.
 test: setup page ## installs what is needed, then runs every test
 	cargo build --workspace --lib --bins --test tidy
