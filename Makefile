@@ -56,7 +56,7 @@ regions: setup build ## what clients see when one of three regions fails and ret
 	$(TARGET)/debug/chaos regions --rounds $(or $(ROUNDS),30) $(if $(FAULTS),--faults $(FAULTS))
 
 regions-smoke: setup build ## a region killed behind slow DNS, and a region cut off, root needed
-	$(TARGET)/debug/chaos regions --faults kill-late,cut --json artifacts/regions-smoke.json
+	$(TARGET)/debug/chaos regions --faults kill-late,cut --hears 1 --json artifacts/regions-smoke.json
 
 powercut: build ## cuts the power under a writing store (CUTS=200 by default), root needed
 	$(TARGET)/debug/powercut --cuts $(or $(CUTS),200)

@@ -84,6 +84,9 @@ pub(crate) struct Options {
     /// How many of each.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
+    /// To how many others each client subscribes; 0: to all. With all, the call nearly fills two slow cores.
+    #[arg(long, default_value_t = CAST.hears)]
+    hears: usize,
     /// Where the report goes as JSON.
     #[arg(long, default_value = "artifacts/regions.json")]
     json: PathBuf,
@@ -146,7 +149,11 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         return lab::play_apart(NODES, CAST.clients()).await;
     };
     let (wan, cluster) = Wan::start(names, CAST.clients())?;
-    let stage = Stage::around((cluster, tempfile::tempdir()?), CAST, names, HOMES.to_vec()).await?;
+    let cast = Cast {
+        hears: options.hears,
+        ..CAST
+    };
+    let stage = Stage::around((cluster, tempfile::tempdir()?), cast, names, HOMES.to_vec()).await?;
     // Nine nodes and four clients share the machine: a slow answer is no fault.
     stage.fronts.expect_silence(false);
     let mut run = Run {
