@@ -7,7 +7,7 @@ cd "$(dirname "$0")/../.."
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 page=src/node/page/dist/index.html
-git clone --quiet . "$scratch/source"
+git -c advice.detachedHead=false clone --quiet . "$scratch/source"
 git -C "$scratch/source" checkout --quiet --detach "$(git rev-parse "${1:-HEAD}")"
 name=${1:-flotilla}
 # The page is built by `make`; here it is only looked for.
