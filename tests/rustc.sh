@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Cargo's RUSTC_WRAPPER in `make test`: builds unit tests that run for seconds without optimisation.
-# That takes a quarter of the time. Cargo's profiles cannot tell a crate's tests from its library.
+# Cargo's RUSTC_WRAPPER in `make test`: turns optimisation off for the unit tests that finish in seconds.
+# They then build in a quarter of the time. Cargo's profiles cannot tell a crate's tests from its library.
 case " $* " in
 *" --test "*)
   case " $* " in

@@ -253,7 +253,7 @@ impl Engine {
     }
 
     /// As [`Self::handle_datagram`], for a receiver report that has waited in a socket since `arrived`.
-    /// Returns whether it should not have waited: it also asks for a repair, or is something else of a client.
+    /// Returns whether the datagram was urgent: a client's request for a repair, or a client's packet that is not RTCP.
     pub fn handle_report(
         &mut self,
         now: Instant,
@@ -492,7 +492,7 @@ impl Engine {
         let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
         let _ = self
             .router
-            .handle_rtcp_since(now, arrived, id, &bytes[..len], &mut wire);
+            .handle_rtcp(now, arrived, id, &bytes[..len], &mut wire);
         Ok(len)
     }
 

@@ -66,8 +66,8 @@ pub struct Reading {
 }
 
 impl Tap {
-    /// `reports_often`: its clients send five receiver reports a second, not one. libwebrtc does while it
-    /// estimates the bandwidth.
+    /// `reports_often`: its clients send five receiver reports a second, not one. The Python SDK sends
+    /// about as many.
     #[must_use]
     pub fn new(reports_often: bool) -> Self {
         Self {

@@ -500,25 +500,11 @@ impl Router {
         self.counted(result)
     }
 
-    /// A decrypted RTCP (compound) packet from a peer.
+    /// A decrypted RTCP (compound) packet from a peer. `arrived` is before `now` if it has waited in a socket.
     ///
     /// # Errors
     /// Why the rest of it was not used; it has been counted.
     pub fn handle_rtcp<W: Wire>(
-        &mut self,
-        now: Instant,
-        peer: PeerId,
-        packet: &[u8],
-        wire: &mut W,
-    ) -> Result<(), Discard> {
-        self.handle_rtcp_since(now, now, peer, packet, wire)
-    }
-
-    /// As [`Self::handle_rtcp`], for a packet that has waited since `arrived`.
-    ///
-    /// # Errors
-    /// Why the rest of it was not used; it has been counted.
-    pub fn handle_rtcp_since<W: Wire>(
         &mut self,
         now: Instant,
         arrived: Instant,

@@ -46,7 +46,7 @@ proptest! {
                 world.inject(0, PeerId(peer), &mut bytes.clone());
                 let mut sink = super::world::Recorder::default();
                 let router = &mut world.nodes[0].router;
-                let _ = router.handle_rtcp(now, PeerId(peer), &bytes, &mut sink);
+                let _ = router.handle_rtcp(now, now, PeerId(peer), &bytes, &mut sink);
                 let _ = router.handle_relay(now, address(1), &mut bytes.clone(), &mut sink);
             }
             world.now += std::time::Duration::from_millis(3);

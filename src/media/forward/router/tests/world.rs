@@ -315,7 +315,9 @@ impl World {
             }
             To::RouterRtcp { node, peer } => {
                 let node = &mut self.nodes[node];
-                let _ = node.router.handle_rtcp(now, peer, &bytes, &mut node.wire);
+                let _ = node
+                    .router
+                    .handle_rtcp(now, now, peer, &bytes, &mut node.wire);
             }
             To::Relay { node, from } => {
                 let node = &mut self.nodes[node];
