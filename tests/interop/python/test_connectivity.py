@@ -11,7 +11,8 @@ from networks import Networks
 from test_go import program  # noqa: F401
 from test_versions import JS, PYTHON, Agent, flows
 
-URLS = ["wss://node1.test", "wss://node2.test"]
+SECURE_URLS = ["wss://node1.test", "wss://node2.test"]
+PLAIN_URLS = ["ws://node1.test:7880", "ws://node2.test:7880"]
 PATHS = ["udp", "tcp", "turn-udp", "turn-tcp", "turn-tls"]
 # STUN's magic cookie is at byte 4 of plain TURN, and at byte 6 of ICE over TCP.
 PLAIN = "; ".join(f"tcp dport 443 @ih,{bit},32 0x2112a442 drop" for bit in (32, 48))
@@ -22,7 +23,8 @@ NETWORKS = {
     "no-udp": ("meta l4proto udp drop", "tcp"),
     "tcp-443": ("tcp dport 443 accept; drop", "tcp"),
     "tls-443": (f"{PLAIN}; tcp dport 443 accept; drop", "turn-tls"),
-    "udp-443": (f"{PLAIN}; th dport 443 accept; drop", "turn-udp"),
+    # TCP 443 is closed, because a busy Chromium can reach TURN over TLS first and then stays there.
+    "udp-443": ("udp dport 443 accept; tcp dport 7880 accept; drop", "turn-udp"),
 }
 
 
@@ -39,6 +41,7 @@ def networks(tmp_path_factory):
 @pytest.mark.parametrize("network", NETWORKS)
 def test_a_call_connects(networks, program, network):  # noqa: F811
     rules, best = NETWORKS[network]
+    urls = PLAIN_URLS if network == "udp-443" else SECURE_URLS
 
     async def check(sdk, room, identity, took):
         def kinds():
@@ -60,7 +63,7 @@ def test_a_call_connects(networks, program, network):  # noqa: F811
             people = [people[2], Agent("second chromium", people[2].program)]
         await asyncio.gather(*(person.start() for person in people))
         took = {}
-        for person, url in zip(people, URLS * 2):
+        for person, url in zip(people, urls * 2):
             begun = time.monotonic() * 1000
             took[person.identity] = (await person.join(url, network))["at"] - begun
         await flows(people, network)
@@ -75,10 +78,10 @@ def test_a_call_connects(networks, program, network):  # noqa: F811
 
     async def calls(inside):
         await agents(inside)
-        nodes = json.dumps([{"url": url} for url in URLS * 2])
+        nodes = json.dumps([{"url": url} for url in urls * 2])
         await pair(Agent("go", [*inside, program, "-test.run", "^TestPath$"], FLOTILLA_NODES=nodes))
         alice, bob = (token(f"firefox-{network}", identity) for identity in ("alice", "bob"))
-        await pair(Agent("firefox", [*inside, "node", JS / "firefox.mjs", URLS[0], alice, URLS[1], bob]))
+        await pair(Agent("firefox", [*inside, "node", JS / "firefox.mjs", urls[0], alice, urls[1], bob]))
 
     with networks.clients(rules, has_ipv4=network != "ipv6-only") as inside:
         asyncio.run(calls(inside))
