@@ -625,13 +625,10 @@ impl Shard {
             if was_urgent {
                 reports.pace.hasten(now);
             }
-            self.handling = None;
             taken += count;
-            self.metrics.datagrams_received.inc_by(count as u64);
-            if !engine.is_backed_up() {
+            if !self.end_read(engine, count) {
                 break;
             }
-            self.flush(engine);
         }
         Ok(taken)
     }
@@ -659,14 +656,22 @@ impl Shard {
                 engine.handle_datagram(now, from, bytes);
                 !engine.is_backed_up()
             })?;
-            self.handling = None;
             taken += count;
-            self.metrics.datagrams_received.inc_by(count as u64);
-            if !engine.is_backed_up() {
+            if !self.end_read(engine, count) {
                 return Ok(taken);
             }
+        }
+    }
+
+    /// Counts a read. Returns whether a full send queue cut it short; the queue is then sent.
+    fn end_read(&mut self, engine: &mut Engine, count: usize) -> bool {
+        self.handling = None;
+        self.metrics.datagrams_received.inc_by(count as u64);
+        let was_cut = engine.is_backed_up();
+        if was_cut {
             self.flush(engine);
         }
+        was_cut
     }
 
     fn give_events(&mut self, engine: &mut Engine) {
