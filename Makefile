@@ -11,22 +11,28 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 LIVEKIT := v1.13.5
 KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(ROUNDS),20) --hears 2 --quiet 1 --no-capture
 
-.PHONY: help demo test unit interop verify lint fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke failover-paths livekit-suite kills compatibility page setup build package
+# Each crate is compiled in one piece and without line tables, in half the processor time.
+# For many small edits use plain `cargo`, or `make CARGO_INCREMENTAL=1`.
+export CARGO_INCREMENTAL ?= 0
+ifeq ($(CARGO_INCREMENTAL),0)
+export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 1
+export CARGO_PROFILE_DEV_DEBUG ?= false
+export RUSTC_WRAPPER ?= $(CURDIR)/tests/rustc.sh
+endif
+
+.PHONY: help demo program test unit interop verify lint fix bench powercut turmoil fuzz failover failover-smoke rolling-upgrade power-loss chaos chaos-smoke chaos-broken abuse abuse-smoke sim sim-test sim-bugs sim-regions regions regions-smoke failover-paths livekit-suite kills compatibility page setup build package
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*##/\t/' | expand -t 17
 
-demo: page ## three local nodes and a page to make a call in; REGIONS=3: three regions
-	cargo build --package flotilla-node --bin flotilla
+demo: program ## three local nodes and a page to make a call in; REGIONS=3: three regions
 	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
 
-# The Rust tests are built in the time that the SDK tests leave. One test among the first targets gives
-# the programs the features of `build`.
-test: setup page ## installs what is needed, then runs every test
-	cargo build --workspace --lib --bins --test tidy
-	tests/beside.sh 'RUSTC_WRAPPER=$${RUSTC_WRAPPER:-$$PWD/tests/rustc.sh} $(MAKE) build' $(MAKE) --old-file=build interop
+# The SDK tests leave a third of the processor time. A command in BESIDE gets that.
+test: setup build ## installs what is needed, then runs every test
 	cargo test --workspace --no-fail-fast
 	$(MAKE) powercut CUTS=20
+	$(if $(BESIDE),tests/beside.sh '$(BESIDE)' )$(MAKE) --old-file=build interop
 	$(MAKE) failover-smoke
 	$(MAKE) regions-smoke
 	$(MAKE) chaos-smoke
@@ -151,6 +157,10 @@ package: page ## a small archive with the program, for machines without Rust
 # package alone would choose other features and build every dependency a second time.
 build: page
 	cargo build --workspace --lib --bins --tests
+
+# `flotilla` alone, without what only tests need.
+program: page
+	cargo build --package flotilla-node --bin flotilla
 
 page: $(PAGE) ## the demo page, built with vite
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Cargo's RUSTC_WRAPPER in `make test`: turns optimisation off for the unit tests that finish in seconds.
+# Cargo's RUSTC_WRAPPER under `make`: turns optimisation off for the unit tests that finish in seconds.
 # They then build in a quarter of the time. Cargo's profiles cannot tell a crate's tests from its library.
 case " $* " in
 *" --test "*)

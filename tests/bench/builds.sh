@@ -14,6 +14,8 @@ name=${1:-flotilla}
 install -D "$page" "$scratch/source/$page"
 cd "$scratch/source"
 export CARGO_TARGET_DIR=$scratch/target
+# What `make bench` has set. Plain `cargo` is measured with its own defaults.
+unset CARGO_INCREMENTAL CARGO_PROFILE_DEV_CODEGEN_UNITS CARGO_PROFILE_DEV_DEBUG RUSTC_WRAPPER
 
 # Seconds of the clock and of the processors that a command takes, in $clock and $processor.
 measure() {
@@ -26,7 +28,11 @@ measure() {
   processor=$(awk "BEGIN { printf \"%.1f\", ($user + $system) / 60 }")
 }
 
-measure cargo build --package flotilla-node --bin flotilla
+if grep -q '^program:' Makefile; then
+  measure make --old-file=page program
+else
+  measure cargo build --package flotilla-node --bin flotilla
+fi
 echo "| first build for \`make demo\` | $name | ${clock%.*} s | | 1 of 1 | |"
 
 cargo test --quiet --package flotilla-media --lib >/dev/null 2>&1
