@@ -303,6 +303,7 @@ struct Ports {
     cluster: Vec<u16>,
     admin: Vec<u16>,
     udp: Vec<u16>,
+    ice_tcp: Vec<u16>,
     /// Where other regions reach `cluster` and `udp`, late.
     far_cluster: Vec<u16>,
     far_udp: Vec<u16>,
@@ -334,6 +335,9 @@ impl Ports {
             cluster: take(nodes, is_tcp_free)?,
             admin: take(nodes, is_tcp_free)?,
             udp: take(nodes * SHARDS, is_udp_free)?,
+            ice_tcp: take(nodes, |port| {
+                std::net::TcpListener::bind(("0.0.0.0", port)).is_ok()
+            })?,
             far_cluster: take(far, is_tcp_free)?,
             far_udp: take(far * SHARDS, is_udp_free)?,
         })
@@ -377,6 +381,7 @@ fn configuration(
         "logging": { "level": args.log_level },
         "rtc": {
             "udp_port": ports.udp[index * usize::from(SHARDS)],
+            "tcp_port": ports.ice_tcp[index],
             "bind_address": "0.0.0.0",
             "enable_loopback_candidate": true,
             "shards": SHARDS,

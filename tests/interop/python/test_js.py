@@ -65,6 +65,7 @@ def run_demo(tmp_path, name, *arguments):
             found = re.search(r"https?://\S+/demo/?\S*", pathlib.Path(log.name).read_text())
             url = found and found.group(0)
             time.sleep(0.05)
+        assert "is taken" not in pathlib.Path(log.name).read_text(), "each node has ports of its own"
         print(f"URL after {time.monotonic() - started:.1f} s")
         run(
             name,
