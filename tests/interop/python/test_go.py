@@ -16,9 +16,9 @@ MODES = ["two connections", "one connection"]
 def program():
     """The program, in the build folder. Go builds again only what has changed; the SDK takes a minute once."""
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "interop-go"
-    # These settings halve the time of the first build: no inlining, no debug data, fewer garbage collections.
+    # These settings shorten the first build: no inlining, no debug data, fewer garbage collections.
     environment = dict(os.environ, CGO_ENABLED="0", GOGC="400")
-    quick = ["-vet=off", "-gcflags=all=-l -dwarf=false", "-ldflags=-s -w"]
+    quick = ["-gcflags=all=-l -dwarf=false", "-ldflags=-s -w"]
     subprocess.run(["go", "test", "-c", *quick, "-o", target, "."], cwd=GO, env=environment, timeout=1200, check=True)
     return target
 
