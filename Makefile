@@ -28,7 +28,8 @@ help: ## this list
 demo: program ## three local nodes and a page to make a call in; REGIONS=3: three regions
 	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
 
-# The SDK tests leave a third of the processor time. A command in BESIDE gets that.
+# The SDK tests leave a third of the processor time. A command in BESIDE runs in that time.
+# It may hold Cargo's lock, so `interop` skips its `build`.
 test: setup build ## installs what is needed, then runs every test
 	cargo test --workspace --no-fail-fast
 	$(MAKE) powercut CUTS=20
