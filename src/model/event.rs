@@ -27,6 +27,14 @@ pub enum Event {
     },
 }
 
+impl Event {
+    /// Whether it is about a node, and not about a room.
+    #[must_use]
+    pub const fn is_of_nodes(&self) -> bool {
+        matches!(self, Self::NodeChanged(_) | Self::NodeRemoved(_))
+    }
+}
+
 /// What happened in a room.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum RoomEvent {

@@ -95,7 +95,7 @@ impl Follower {
                         let before = &change.before;
                         self.takeovers.decided(before, &state, &change.events);
                         self.outcomes.note(Instant::now(), self.node, &change.events);
-                        if change.events.iter().any(is_of_nodes) {
+                        if change.events.iter().any(Event::is_of_nodes) {
                             self.link(&state);
                         }
                         let mut orders = reconciler.change(&change.events, &state);
@@ -192,8 +192,4 @@ impl Follower {
                 .set(count);
         }
     }
-}
-
-fn is_of_nodes(event: &Event) -> bool {
-    matches!(event, Event::NodeChanged(_) | Event::NodeRemoved(_))
 }

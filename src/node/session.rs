@@ -456,6 +456,9 @@ impl Task {
                 self.session.handle(now, Input::Data(data));
             }
             Message::EarlyData(data) => self.session.handle(now, Input::EarlyData(data)),
+            Message::RepeatsPending(is_pending) => {
+                self.session.handle(now, Input::RepeatsPending(is_pending));
+            }
             Message::Speakers(levels) => self.session.handle(now, Input::Speakers(&levels)),
             Message::Request {
                 connection,

@@ -121,6 +121,9 @@ pub enum Input<'a> {
     /// As [`Input::Data`], from somebody who did not know yet that the participant is here and will send it
     /// again in order: taken if it is the next of its sender.
     EarlyData(Arc<DataOut>),
+    /// Whether other nodes still have to repeat messages for a session that has moved here. While they do,
+    /// messages behind a gap wait, for 5 s after the move at most.
+    RepeatsPending(bool),
     /// Loudness of tracks of the room, local or not: 0 silent to 1; 0 once when it falls silent.
     Speakers(&'a [(TrackSid, f32)]),
     /// The client is back on a new signal connection, which takes the place of the old one. Only if
@@ -337,6 +340,10 @@ impl Session {
                 self.core.lapsed = true;
                 Flow::Stay
             }
+            Input::RepeatsPending(is_pending) => {
+                self.core.repeats_pending = is_pending;
+                Flow::Stay
+            }
             Input::LeaseHolds => self.handle_lease_holds(),
             Input::Shutdown => self.handle_shutdown(),
             Input::Resume(resuming) => self.handle_resume(now, *resuming),
@@ -386,7 +393,7 @@ impl Session {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let own = match &self.phase {
-            Phase::Live(live) => live.deadline(),
+            Phase::Live(live) => live.deadline(&self.core),
             Phase::Adopting(adoption) => Some(adoption.deadline()),
             Phase::Joining(_) | Phase::Leaving(_) => None,
             Phase::Ended(_) => return None,

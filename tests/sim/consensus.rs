@@ -545,10 +545,7 @@ impl World {
         };
         process.fed = change.revision.0;
         process.fed_state = Arc::clone(&change.state);
-        let of_nodes = change
-            .events
-            .iter()
-            .any(|event| matches!(event, Event::NodeChanged(_) | Event::NodeRemoved(_)));
+        let of_nodes = change.events.iter().any(Event::is_of_nodes);
         let orders = process.reconciler.change(&change.events, &change.state);
         if of_nodes {
             let state = Arc::clone(&change.state);

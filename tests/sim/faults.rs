@@ -478,9 +478,6 @@ impl World {
             self.witness.cut(self.now);
         }
         let is_lossy = self.net.weather.loss >= 50;
-        if is_lossy {
-            self.witness.lossy(self.now);
-        }
         let leader = self
             .nodes
             .values()

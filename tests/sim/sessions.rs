@@ -485,6 +485,9 @@ impl World {
             }
             Inward::Data(data, _) => task.session.handle(now, Input::Data(data)),
             Inward::EarlyData(data) => task.session.handle(now, Input::EarlyData(data)),
+            Inward::RepeatsPending(is_pending) => {
+                task.session.handle(now, Input::RepeatsPending(is_pending));
+            }
             Inward::LetGo(epoch, gone) if task.session.epoch().is_none_or(|own| own < epoch) => {
                 task.let_go = Some(gone);
                 let (client, connection) = (task.client, task.connection.take());

@@ -10,6 +10,7 @@ use flotilla_control::addresses::{Plan, Wanted};
 use flotilla_control::lease::Lease;
 use flotilla_media::path::Local;
 use flotilla_model::command::Command;
+use flotilla_model::event::Event;
 use flotilla_raft::beat::beat;
 use flotilla_raft::{FeedError, Group};
 use tracing::{debug, info, warn};
@@ -73,7 +74,7 @@ pub async fn watch(keeping: Keeping) {
         tokio::select! {
             change = feed.next() => match change {
                 // Whom the log gives to this node comes together with the address.
-                Ok(change) if !change.events.iter().any(super::is_of_nodes) => continue,
+                Ok(change) if !change.events.iter().any(Event::is_of_nodes) => continue,
                 Ok(_) => {}
                 Err(FeedError::Lagged(_)) => drop(feed.restart()),
                 Err(FeedError::Stopped) => break,

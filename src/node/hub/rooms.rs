@@ -26,6 +26,7 @@ mod ahead;
 mod audience;
 mod convert;
 mod pace;
+mod questions;
 mod replay;
 
 use ahead::{Ahead, Waiting};
@@ -33,6 +34,7 @@ use audience::{deliver, deliver_levels, nodes_for, nodes_of_audience};
 use convert::from_proto;
 pub(super) use convert::to_proto;
 use pace::{PausedBy, RemoteSender};
+use questions::Questions;
 use replay::{Origin, age, boot_of};
 
 /// Something for another node.
@@ -90,6 +92,8 @@ pub struct Rooms {
     tracks: BTreeMap<TrackSid, RoomName>,
     /// Data of nodes that are ahead of this one, by node, until their state is this one's.
     ahead: BTreeMap<NodeId, Ahead>,
+    /// Number of the last question to other nodes.
+    last_question: u64,
     outgoing: Vec<Outgoing>,
     malformed: u64,
     /// Not yet taken by [`Rooms::take_missed`].
@@ -203,6 +207,8 @@ struct LocalSession {
     adopted: Option<Instant>,
     /// Nodes that have paused its client.
     paused_by: PausedBy,
+    /// Nodes that still have to repeat messages for it.
+    questions: Questions,
 }
 
 impl LocalSession {
@@ -226,6 +232,7 @@ impl Rooms {
             rooms: BTreeMap::new(),
             tracks: BTreeMap::new(),
             ahead: BTreeMap::new(),
+            last_question: 0,
             outgoing: Vec::new(),
             malformed: 0,
             missed: Missed::default(),
@@ -333,6 +340,7 @@ impl Rooms {
                 since: Revision::default(),
                 adopted,
                 paused_by: PausedBy::default(),
+                questions: Questions::new(),
             },
         );
     }
@@ -419,6 +427,9 @@ impl Rooms {
                 }
             }
             self.note((now, wall), name, event, before);
+        }
+        if change.events.iter().any(Event::is_of_nodes) {
+            self.close_void_questions();
         }
         self.catch_up(now);
     }
@@ -545,6 +556,7 @@ impl Rooms {
         for node in before.all_nodes() {
             self.replay_forgotten(now, node.id, &before);
         }
+        self.close_void_questions();
         self.catch_up(now);
     }
 
@@ -570,7 +582,8 @@ impl Rooms {
             {
                 match due {
                     Waiting::Data(data) => self.take_data(now, from, data),
-                    Waiting::Wanted(wanted) => self.answer(now, from, &wanted),
+                    Waiting::Wanted(wanted) => self.answer(now, from, wanted),
+                    Waiting::Answered(answered) => self.close_question(from, answered),
                 }
             }
         }
@@ -798,6 +811,7 @@ impl Rooms {
             }
             Body::Data(data) => self.wait(now, from, Waiting::Data(data)),
             Body::Wanted(wanted) => self.wait(now, from, Waiting::Wanted(wanted)),
+            Body::Answered(answered) => self.wait(now, from, Waiting::Answered(answered)),
             Body::Pace(pace) => self.take_pace(now, from, pace),
             Body::Speakers(speakers) => {
                 if let Some(local) = self.rooms.get(&RoomName(speakers.room)) {

@@ -23,6 +23,7 @@ mod checkpoints;
 mod joins;
 mod keeper;
 mod pace;
+mod questions;
 
 /// The version of nodes that do not ask: they are sent everything, which shows at once what others give.
 const BEFORE: &str = "0.1.0+log5.mesh2";

@@ -49,6 +49,7 @@ impl Posted {
             Body::Speakers(speakers) => speakers.encoded_len(),
             Body::Checkpoint(checkpoint) => checkpoint.encoded_len(),
             Body::Wanted(wanted) => wanted.encoded_len(),
+            Body::Answered(answered) => answered.encoded_len(),
             Body::Pace(pace) => pace.encoded_len(),
         };
         body + BYTES_EACH

@@ -67,6 +67,8 @@ pub enum Message {
     Data(Arc<DataOut>, Option<Share>),
     /// Somebody else sent data before they knew that the session is here.
     EarlyData(Arc<DataOut>),
+    /// Whether other nodes still have to repeat messages for the session.
+    RepeatsPending(bool),
     /// Loudness of tracks.
     Speakers(Arc<[(TrackSid, f32)]>),
     /// The client says something on this connection.

@@ -41,6 +41,8 @@ pub(super) struct Core {
     pub(super) lapsed: bool,
     /// The engine has no peers of this session yet: it would not know what is meant.
     pub(super) peers_pending: bool,
+    /// See [`super::Input::RepeatsPending`].
+    pub(super) repeats_pending: bool,
     pub(super) discards: Discards,
     outputs: VecDeque<Output>,
     /// Time of the input that is being handled.
@@ -85,6 +87,7 @@ impl Core {
             connected: true,
             lapsed: false,
             peers_pending: false,
+            repeats_pending: false,
             discards: Discards::default(),
             outputs: VecDeque::new(),
             now: started,

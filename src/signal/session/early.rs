@@ -5,8 +5,8 @@
 //! other nodes ──── what was lost with the home ────┴─ session ─ client: in order, or not at all
 //! ```
 //! Each node sends again what it has, in order, but each on its own way. A client drops what is older than the last
-//! message it has, so newer ones wait here for older ones, though not for long: what is missing may have been meant for
-//! others.
+//! message it has, so newer ones wait here until all nodes have answered. They cannot wait for ever, because a missing
+//! message may have been meant for others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,14 +18,17 @@ use super::core::Core;
 use super::live::Live;
 use crate::data::DataOut;
 
-/// For so long after a takeover messages wait for older ones. Rises: more is saved where nodes are slow, and what
-/// follows a message for others comes later.
+/// Messages wait for older ones at least this long after a takeover. Nodes of older versions do not say when their
+/// answer ends, and a lost node's last messages come unasked.
 const SETTLES: Duration = Duration::from_millis(700);
+/// The same at most, while a node has not answered. Rises: more is saved where nodes are slow, and what follows a
+/// message for others comes later.
+const SETTLES_MAX: Duration = Duration::from_secs(5);
 
 /// Messages of a session that settles.
 #[derive(Debug)]
 pub(super) struct Early {
-    until: Instant,
+    since: Instant,
     waiting: BTreeMap<(ParticipantSid, u32), Arc<DataOut>>,
     bytes: usize,
 }
@@ -34,14 +37,19 @@ impl Early {
     /// The session goes on here from now on.
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            until: now + SETTLES,
+            since: now,
             waiting: BTreeMap::new(),
             bytes: 0,
         }
     }
 
-    pub(super) const fn deadline(&self) -> Instant {
-        self.until
+    pub(super) fn deadline(&self, core: &Core) -> Instant {
+        let wait = if core.repeats_pending {
+            SETTLES_MAX
+        } else {
+            SETTLES
+        };
+        self.since + wait
     }
 
     fn push(&mut self, message: &Arc<DataOut>) {

@@ -144,6 +144,7 @@ impl Live {
             | Input::Drain
             | Input::LeaseLapsed
             | Input::LeaseHolds
+            | Input::RepeatsPending(_)
             | Input::SignalClosed
             | Input::Shutdown
             | Input::Timeout => Flow::Stay,
@@ -443,7 +444,7 @@ impl Live {
         }
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(super) fn deadline(&self, core: &Core) -> Option<Instant> {
         [
             Some(self.refresh_at),
             self.resume_by,
@@ -452,7 +453,7 @@ impl Live {
             self.told.deadline(),
             self.published.deadline(),
             self.offers.deadline(),
-            self.early.as_ref().map(Early::deadline),
+            self.early.as_ref().map(|early| early.deadline(core)),
         ]
         .into_iter()
         .flatten()
@@ -475,7 +476,7 @@ impl Live {
         if self
             .early
             .as_ref()
-            .is_some_and(|early| early.deadline() <= now)
+            .is_some_and(|early| early.deadline(core) <= now)
         {
             self.settle(core);
         }

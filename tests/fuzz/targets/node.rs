@@ -246,6 +246,7 @@ impl Here {
                     last: u32::from(draw.byte()),
                 })
                 .collect(),
+            question: u64::from(draw.byte()),
         }
     }
 

@@ -1,11 +1,12 @@
 //! I11: numbered messages of a sender reach everybody who was there, without a gap and in order, whatever
 //! becomes of homes on the way.
 //!
-//! Five limits of the promise are left out: messages are kept for twenty seconds for those who are away; what a former
-//! home that slept hands on late may come to somebody who has just joined; what is kept for those who move is waited
-//! for only for a moment, so that a way between nodes that was cut until a moment ago can leave a gap, and a network
-//! that loses every eighth packet a gap for those who move; and what had gone with the processes of all nodes that had
-//! it: two at least, or one if no majority of the nodes ran when it was sent.
+//! Four limits of the promise are left out:
+//!
+//! - Nodes keep messages for twenty seconds for clients that are away.
+//! - A former home that slept may hand on a message late, to a client that has just joined.
+//! - A way between nodes that was cut until a moment ago can leave a gap.
+//! - A message is gone with the processes of all nodes that had it: two at least, or one if no majority ran when it was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,16 +118,12 @@ impl Invariant for ExactlyOnce {
             .get(*own)
             .is_none_or(|at| scene.now - *at < JOINED);
         let was_cut = scene.last_cut.is_some_and(|at| scene.now - at < KEPT);
-        let was_late = scene
-            .last_lossy
-            .is_some_and(|at| scene.now - at < KEPT && *away > 0);
         // It may have been told of less than it was away: its client looks several times a second.
         let was_away = *away >= secs(18);
         let is_excused = |missing| self.is_excused(own, sender, missing);
         if *sequence == last + 1
             || is_new
             || was_cut
-            || was_late
             || was_away
             || (last + 1..*sequence).all(is_excused)
         {

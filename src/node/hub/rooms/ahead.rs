@@ -20,6 +20,8 @@ pub(super) struct Ahead {
 pub(super) enum Waiting {
     Data(proto::Data),
     Wanted(proto::Wanted),
+    /// Needs no revision, but must not overtake the answer that it ends.
+    Answered(proto::Answered),
 }
 
 impl Waiting {
@@ -27,6 +29,7 @@ impl Waiting {
         match self {
             Self::Data(data) => data.revision,
             Self::Wanted(wanted) => wanted.revision,
+            Self::Answered(_) => 0,
         }
     }
 
@@ -35,6 +38,7 @@ impl Waiting {
         match self {
             Self::Data(data) => data.payload.len(),
             Self::Wanted(wanted) => wanted.encoded_len(),
+            Self::Answered(answered) => answered.encoded_len(),
         }
     }
 }

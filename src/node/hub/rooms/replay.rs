@@ -22,7 +22,7 @@ use flotilla_signal::data::{Cache, Sent};
 use tracing::trace;
 
 use super::{LocalSession, Outgoing, Rooms, to_proto};
-use crate::mesh::{Body, VERSION_OF_WANTED, proto};
+use crate::mesh::{Body, VERSION_OF_ANSWERED, VERSION_OF_WANTED, proto};
 use crate::session::inbox::Message;
 
 /// Runs of numbers that are told of each sender and cache, at most, when others are asked for the rest. What is not told is
@@ -252,9 +252,10 @@ impl Rooms {
     /// Asks others for what they keep for a participant that is at home here, beside what this node has given it or
     /// has from a node that does.
     fn ask(&mut self, name: &RoomName, moved: &Participant, why: Why) {
-        let Some(local) = self.rooms.get(name) else {
+        let Some(local) = self.rooms.get_mut(name) else {
             return;
         };
+        self.last_question += 1;
         let again = matches!(why, Why::Moved(_)).then_some(&local.again);
         let caches = local.moves.iter().chain(again.into_iter().flatten());
         let caches = caches.filter(|((origin, _), _)| why != Why::Back(*origin));
@@ -272,7 +273,9 @@ impl Rooms {
             former: former.0,
             revision: self.revision.0,
             has: has.collect(),
+            question: self.last_question,
         };
+        let mut session = local.sessions.get_mut(&moved.sid);
         for record in self.state.nodes_around(name, former) {
             let node = &record.id;
             let is_meant = match why {
@@ -283,12 +286,18 @@ impl Rooms {
                 let body = Body::Wanted(wanted.clone());
                 let outgoing = Outgoing::new(&self.state, *node, body, true);
                 self.outgoing.push(outgoing);
+                if let Some(session) = &mut session
+                    && record.formats().mesh >= VERSION_OF_ANSWERED
+                {
+                    let question = (record.boot, wanted.question);
+                    session.change_questions(|open| open.extend([(*node, question)]));
+                }
             }
         }
     }
 
     /// Another node wants what is kept here for one of its participants.
-    pub(super) fn answer(&mut self, now: Instant, from: NodeId, wanted: &proto::Wanted) {
+    pub(super) fn answer(&mut self, now: Instant, from: NodeId, wanted: proto::Wanted) {
         let name = RoomName(wanted.room.clone());
         let state = Arc::clone(&self.state);
         let present = state.rooms.get(&name).and_then(|room| {
@@ -299,6 +308,14 @@ impl Rooms {
         if let Some(moved) = present.filter(|p| p.sid.0 == wanted.sid && p.home == from) {
             let has = Runs::of(&wanted.has);
             self.replay_kept(now, &name, moved, NodeId(wanted.former), Some(&has));
+        }
+        if wanted.question != 0 {
+            let end = Body::Answered(proto::Answered {
+                room: wanted.room,
+                sid: wanted.sid,
+                question: wanted.question,
+            });
+            self.outgoing.push(Outgoing::new(&state, from, end, true));
         }
     }
 
@@ -360,15 +377,23 @@ impl Rooms {
     }
 
     /// A message has arrived from a node that is lost by now. That node cannot repeat it for participants that have
-    /// moved since, and their new homes have asked this node before it had the message.
+    /// moved since, here or elsewhere. Their new homes have looked or asked for it before this node had it.
     pub(super) fn replay_late(&mut self, now: Instant, name: &RoomName, sent: &Sent) {
-        let mut elsewhere = self.recently_moved(now);
-        elsewhere.retain(|(room, one)| room == name && one.home != self.node);
-        for (_, moved) in elsewhere {
-            let local = self.rooms.get(name);
-            let rejoined = local.and_then(|local| local.rejoined.get(&moved.sid));
-            if is_for(sent, &moved, rejoined.copied()) {
-                self.again(now).hand_on(name, sent, moved.home, &moved.sid);
+        let recent = self.recently_moved(now);
+        let Some(local) = self.rooms.get(name) else {
+            return;
+        };
+        let mut again = Again {
+            now,
+            node: self.node,
+            state: &self.state,
+            revision: self.revision,
+            outgoing: &mut self.outgoing,
+        };
+        for (room, moved) in recent {
+            let rejoined = local.rejoined.get(&moved.sid).copied();
+            if room == *name && is_for(sent, &moved, rejoined) {
+                again.send(name, sent, &moved, &local.sessions);
             }
         }
     }

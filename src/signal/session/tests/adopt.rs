@@ -303,6 +303,32 @@ fn data_waits_until_the_client_has_said_what_it_has() {
 }
 
 #[test]
+fn data_behind_a_gap_waits_while_nodes_have_not_answered() {
+    for answers in [true, false] {
+        let mut world = World::new();
+        world.enter("alice");
+        let bob = world.enter("bob");
+        let from = world.seats[bob].session.sid().clone();
+        let next = world.begin_adopt("alice", parameters(true));
+        world.run();
+        world.input(next, Input::RepeatsPending(true));
+        world.input(next, Input::Claimed(Box::default()));
+        goes_on(&mut world, next, &from, 1);
+        for sequence in [3, 5] {
+            world.input(next, said(&from, sequence));
+        }
+        world.advance(Duration::from_secs(4));
+        world.input(next, said(&from, 2));
+        assert_eq!(heard(&mut world, next), [2, 3]);
+        if answers {
+            world.input(next, Input::RepeatsPending(false));
+        }
+        world.advance(Duration::from_millis(if answers { 1 } else { 1_000 }));
+        assert_eq!(heard(&mut world, next), [5], "4 was meant for others");
+    }
+}
+
+#[test]
 fn what_somebody_said_who_has_left_is_not_said_again() {
     let mut world = World::new();
     world.enter("alice");

@@ -1,0 +1,113 @@
+//! A session that has moved hears whether other nodes still owe it repeated messages.
+
+use super::*;
+
+/// What a session has got.
+#[derive(PartialEq, Eq, Debug)]
+enum Got {
+    Data(u32),
+    Pending(bool),
+}
+
+fn got(outlet: &mut Outlet) -> Vec<Got> {
+    let messages = std::iter::from_fn(|| outlet.try_receive());
+    let known = messages.filter_map(|message| match message {
+        Message::Data(data, _) => Some(Got::Data(data.sequence)),
+        Message::RepeatsPending(is_pending) => Some(Got::Pending(is_pending)),
+        _ => None,
+    });
+    known.collect()
+}
+
+/// A session for ben begins at a node.
+fn adopt_ben(rooms: &mut Rooms) -> Outlet {
+    let (inbox, outlet) = Inbox::new();
+    let (room, sid, identity) = ("r".into(), "PA_ben".into(), "ben".into());
+    assert!(rooms.register_adopting(Instant::now(), &room, &sid, &identity, &inbox));
+    outlet
+}
+
+/// Node 2 gets all that another node has to send.
+fn answer(from: u64, sender: &mut Rooms, two: &mut Rooms) {
+    hand_over(from, sender, &mut [(2, two)], |_| true);
+}
+
+#[tokio::test]
+async fn an_answer_ends_behind_its_messages_when_those_wait_for_the_log() {
+    let now = Instant::now();
+    let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 3)]);
+    say(&mut one, now, message("anna", 1, &[]));
+    one.take_outgoing();
+    let mut ben = adopt_ben(&mut two);
+    let moves = vec![world.to("ben", 2)];
+    let moved = world.apply(Command::Rehome { moves });
+    for rooms in [&mut one, &mut two, &mut three] {
+        rooms.pass_on(now, WALL, &moved);
+    }
+    let later = world.apply(fixture::join("r", "dora", 1));
+    one.pass_on(now, WALL, &later);
+    ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+    answer(3, &mut three, &mut two);
+    answer(1, &mut one, &mut two);
+    assert_eq!(got(&mut ben), [Got::Pending(true)]);
+    two.pass_on(now, WALL, &later);
+    assert_eq!(got(&mut ben), [Got::Data(1), Got::Pending(false)]);
+}
+
+#[tokio::test]
+async fn others_answer_in_the_place_of_a_node_that_is_lost_or_has_restarted() {
+    let now = Instant::now();
+    for restarts in [false, true] {
+        let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
+        let mut ben = adopt_ben(&mut two);
+        ben_moves(&mut world, now, 2, [&mut two, &mut three]);
+        ask(2, &mut two, &mut [(3, &mut three)]);
+        let gone = if restarts {
+            world.start(1, 9)
+        } else {
+            world.apply(Command::NodeLost {
+                node: NodeId(1),
+                boot: BootId(1),
+                cause: LossCause::Unreachable,
+            })
+        };
+        two.pass_on(now, WALL, &gone);
+        three.pass_on(now, WALL, &gone);
+        let mut one = world.rooms_at(NodeId(1));
+        answer(3, &mut three, &mut two);
+        assert_eq!(got(&mut ben), [Got::Pending(true)], "an older answer");
+        ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+        answer(1, &mut one, &mut two);
+        answer(3, &mut three, &mut two);
+        assert_eq!(got(&mut ben), [Got::Pending(false)], "{restarts}");
+    }
+}
+
+#[tokio::test]
+async fn a_late_message_of_a_lost_node_reaches_a_session_that_has_just_moved_here() {
+    let now = Instant::now();
+    let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("cleo", 2)]);
+    say(&mut one, now, message("anna", 1, &[]));
+    let lost = world.apply(Command::NodeLost {
+        node: NodeId(1),
+        boot: BootId(1),
+        cause: LossCause::Unreachable,
+    });
+    two.pass_on(now, WALL, &lost);
+    let mut ben = adopt_ben(&mut two);
+    ben_moves(&mut world, now, 2, [&mut two, &mut three]);
+    answer(1, &mut one, &mut two);
+    assert_eq!(got(&mut ben), [Got::Pending(true), Got::Data(1)]);
+}
+
+#[tokio::test]
+async fn no_session_waits_for_nodes_that_do_not_end_their_answers() {
+    let mut world = World::of_version("0.1.0+log8.mesh5");
+    let _ = world.join("ben");
+    let [mut one, mut two] = [1, 2].map(|id| world.rooms_at(NodeId(id)));
+    let mut ben = adopt_ben(&mut two);
+    ben_moves(&mut world, Instant::now(), 2, [&mut one, &mut two]);
+    let asked = ask(2, &mut two, &mut [(1, &mut one)]);
+    assert_eq!(asked, [NodeId(1), NodeId(3)]);
+    assert_eq!(got(&mut ben), []);
+}
