@@ -42,7 +42,8 @@ pub struct GroupConfig {
     /// Folder that keeps the log and the snapshots.
     pub data: PathBuf,
     /// How often a leader makes itself known. Falls: a dead leader is noticed sooner, idle traffic
-    /// rises. 50 ms by default.
+    /// rises. 50 ms by default. It doubles while all members confirm in time, if the most of
+    /// [`GroupConfig::election`] is six heartbeats or more.
     pub heartbeat: Duration,
     /// Least and most time without a leader before a voter stands for election, drawn anew each
     /// time. Has to be well above the heartbeat and the network's round trip, or leaders change

@@ -591,7 +591,7 @@ const KEYS: &[Key] = &[
         "cluster.heartbeat",
         "duration",
         "50ms",
-        "How often the leader is heard of. Below 30 ms a busy machine causes needless elections.",
+        "Time between a leader's heartbeats. It doubles while all members confirm in time, if `election_timeout_max` is six heartbeats or more. Below 30 ms a busy machine causes needless elections.",
     ),
     cluster(
         "cluster.election_timeout_min",
