@@ -344,17 +344,17 @@ impl World {
 
     fn take_body(&mut self, id: u64, from: u64, mut body: Body) {
         let now = self.instant();
-        if self.bug == Some(Bug::AheadNotWaited)
-            && let Body::Data(data) = &mut body
-        {
-            data.revision = 0;
-        }
         if let Body::Data(data) = &body {
             self.fact(&Fact::TakesData {
                 node: id,
                 from,
                 data,
             });
+        }
+        if self.bug == Some(Bug::AheadNotWaited)
+            && let Body::Data(data) = &mut body
+        {
+            data.revision = 0;
         }
         let inbound = Inbound {
             from: NodeId(from),

@@ -10,7 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_model::id::ParticipantSid;
+use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::id::{ParticipantSid, Revision};
 
 use super::Invariant;
 use crate::client::Phase;
@@ -30,6 +31,8 @@ const SEEN: u64 = ms(500);
 #[derive(Default)]
 pub struct ExactlyOnce {
     joined: BTreeMap<ParticipantSid, Time>,
+    /// The state that first had each participant.
+    listed: BTreeMap<ParticipantSid, Revision>,
     homes: BTreeMap<ParticipantSid, u64>,
     messages: BTreeMap<(ParticipantSid, u32), Copies>,
 }
@@ -42,12 +45,18 @@ struct Copies {
     /// It was on as many nodes as can be expected.
     enough: bool,
     sent: Time,
+    /// The state of the sender's home when it sent the message to other nodes.
+    revision: Revision,
 }
 
 impl Copies {
     fn add(&mut self, node: u64) {
         self.holders.insert(node);
         self.enough |= self.holders.len() >= 2;
+    }
+
+    fn is_gone(&self) -> bool {
+        self.enough && self.holders.is_empty()
     }
 }
 
@@ -56,6 +65,12 @@ impl ExactlyOnce {
         match fact {
             Fact::Joined { sid, .. } => {
                 self.joined.insert((*sid).clone(), scene.now);
+            }
+            Fact::Applied { advance, .. } => {
+                for change in &advance.changes {
+                    let joined = change.events.iter().filter_map(joiner);
+                    self.listed.extend(joined.map(|sid| (sid, change.revision)));
+                }
             }
             Fact::Serves { node, sid, .. } => {
                 self.homes.insert((*sid).clone(), *node);
@@ -74,6 +89,9 @@ impl ExactlyOnce {
                 let copies = self.messages.entry(message).or_default();
                 copies.add(*from);
                 copies.add(*node);
+                if data.only.is_empty() {
+                    copies.revision = Revision(data.revision);
+                }
             }
             // What was sent to a home that had gone is not with its next process either.
             Fact::Ended { node, .. } | Fact::Started { node, .. } => {
@@ -90,8 +108,25 @@ impl ExactlyOnce {
         let Some(copies) = self.messages.get(&(sender.clone(), sequence)) else {
             return false;
         };
-        let is_gone = copies.enough && copies.holders.is_empty();
-        is_gone || self.joined.get(own).is_some_and(|at| copies.sent < *at)
+        copies.is_gone() || self.joined.get(own).is_some_and(|at| copies.sent < *at)
+    }
+
+    /// Whether the sender's home knew of the receiver when it sent a message that a node still has.
+    fn is_owed(&self, own: &ParticipantSid, sender: &ParticipantSid, sequence: u32) -> bool {
+        let copies = self.messages.get(&(sender.clone(), sequence));
+        copies
+            .zip(self.listed.get(own))
+            .is_some_and(|(copies, listed)| copies.revision >= *listed && !copies.is_gone())
+    }
+}
+
+fn joiner(event: &Event) -> Option<ParticipantSid> {
+    match event {
+        Event::Room {
+            change: RoomEvent::ParticipantJoined(participant),
+            ..
+        } => Some(participant.sid.clone()),
+        _ => None,
     }
 }
 
@@ -107,7 +142,7 @@ impl Invariant for ExactlyOnce {
             own,
             sender,
             sequence,
-            last: Some(last),
+            last,
             away,
         } = fact
         else {
@@ -120,13 +155,15 @@ impl Invariant for ExactlyOnce {
         let was_cut = scene.last_cut.is_some_and(|at| scene.now - at < KEPT);
         // It may have been told of less than it was away: its client looks several times a second.
         let was_away = *away >= secs(18);
-        let is_excused = |missing| self.is_excused(own, sender, missing);
-        if *sequence == last + 1
-            || is_new
-            || was_cut
-            || was_away
-            || (last + 1..*sequence).all(is_excused)
-        {
+        let (is_first, last) = (last.is_none(), last.unwrap_or(0));
+        let is_lost = |missing| {
+            if is_new || is_first {
+                self.is_owed(own, sender, missing)
+            } else {
+                !self.is_excused(own, sender, missing)
+            }
+        };
+        if was_cut || was_away || !(last + 1..*sequence).any(is_lost) {
             return Ok(());
         }
         Err(format!(
