@@ -153,13 +153,28 @@ async function join({ url, token, hears, pause }) {
     reporter.event('join_failed', { text: String(failure) });
     return;
   }
-  const send = (bytes) => room.localParticipant.publishData(bytes, { reliable: true, topic: 'count' });
-  void numberMessages(send, counter, pause, reporter, abort.signal);
+  void numberMessages(orderedSender(room), counter, pause, reporter, abort.signal);
   const open = channels.filter((channel) => !['closing', 'closed'].includes(channel.readyState));
   reporter.event('joined', {
     sid: room.localParticipant.sid,
     channels: Object.fromEntries(open.map((channel) => [channel.label, channel.id])),
   });
+}
+
+/**
+ * livekit-client 2.25 queues a message while an attempt to resume runs. If that attempt fails, later messages
+ * overtake the queued one, and servers drop it as old. This sender then waits for the next attempt.
+ */
+function orderedSender(room) {
+  let hasQueued = false;
+  const isResuming = () => room.state.toLowerCase().endsWith('reconnecting');
+  return async (bytes) => {
+    while (hasQueued && isResuming() && !room.engine.attemptingReconnect) {
+      await new Promise((wake) => setTimeout(wake, 10));
+    }
+    hasQueued = room.engine.attemptingReconnect;
+    await room.localParticipant.publishData(bytes, { reliable: true, topic: 'count' });
+  };
 }
 
 /**
