@@ -265,14 +265,20 @@ fn heard(world: &mut World, seat: usize) -> Vec<u8> {
     payloads.collect()
 }
 
-#[test]
-fn data_waits_until_the_client_has_said_what_it_has() {
+/// A session has begun to take alice over. Returns the world, that session's seat, and bob's sid.
+fn alice_moves_beside_bob() -> (World, usize, ParticipantSid) {
     let mut world = World::new();
     world.enter("alice");
     let bob = world.enter("bob");
     let from = world.seats[bob].session.sid().clone();
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
+    (world, next, from)
+}
+
+#[test]
+fn data_waits_until_the_client_has_said_what_it_has() {
+    let (mut world, next, from) = alice_moves_beside_bob();
     let message = |sequence: u32| said(&from, sequence);
     // A new one comes before those that bob's node sends again.
     for sequence in [3, 1, 2, 3] {
@@ -305,12 +311,7 @@ fn data_waits_until_the_client_has_said_what_it_has() {
 #[test]
 fn data_behind_a_gap_waits_while_nodes_have_not_answered() {
     for answers in [true, false] {
-        let mut world = World::new();
-        world.enter("alice");
-        let bob = world.enter("bob");
-        let from = world.seats[bob].session.sid().clone();
-        let next = world.begin_adopt("alice", parameters(true));
-        world.run();
+        let (mut world, next, from) = alice_moves_beside_bob();
         world.input(next, Input::RepeatsPending(true));
         world.input(next, Input::Claimed(Box::default()));
         goes_on(&mut world, next, &from, 1);
