@@ -34,8 +34,9 @@ use crate::auth::{Authenticated, Guard, Guarded, Secret};
 pub use crate::connector::Tunnel;
 use crate::connector::{Connector, Ways};
 
-/// How often an HTTP/2 ping is sent. Falls: dead peers are found sooner, idle traffic rises.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(1000);
+/// Silence after which an HTTP/2 ping is sent. Falls: dead peers are found sooner, idle traffic rises.
+/// It is above a second, so the links of the mesh need none between their heartbeats.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(1100);
 /// How long a ping may stay unanswered.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Peers remembered. A cluster has far fewer; seeds that were mistyped stay in the pool.

@@ -53,7 +53,9 @@ impl Clock {
     }
 }
 
-pub(crate) fn wall() -> Duration {
+/// The time since 1970 by the machine's clock.
+#[must_use]
+pub fn wall() -> Duration {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     since_epoch.unwrap_or_default()
 }

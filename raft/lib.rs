@@ -46,7 +46,7 @@ pub use channels::{
     ByteStream, ChannelError, Channels, ChannelsConfig, Connection, Dialer, Lane, PeerChannel,
     STOP_GRACE, ServeError, Tls, Tunnel,
 };
-pub use clock::Clock;
+pub use clock::{Clock, wall};
 pub use config::{GroupConfig, GroupId};
 pub use error::{BootstrapError, ChangeError, JoinError, ProposeError, ReadError, StartError};
 pub use feed::{Applied, Change, Feed, FeedError, HISTORY_MAX, Lagged};

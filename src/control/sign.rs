@@ -1,6 +1,14 @@
 //! Signs of life as values: what was heard of other nodes, when, and what that makes of them.
 //!
 //! `node/mesh/pulse.rs` feeds a [`SignBook`] from its streams; [`crate::judge`] decides by it.
+//!
+//! Two nodes take turns with their pings. The node that has the turn confirms the reply, so three
+//! messages give both nodes contact:
+//!
+//! ```text
+//! beat 0   node 1 ─ ping → node 2 ─ reply → node 1 ─ confirmation → node 2
+//! beat 1   node 2 ─ ping → node 1 ─ reply → node 2 ─ confirmation → node 1
+//! ```
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -50,9 +58,13 @@ pub struct Sign {
     pub boot: Option<BootId>,
     /// When anything of it arrived last.
     pub heard: Option<Instant>,
-    /// When the newest of our pings that it answered was sent: at that time or later it knew that
-    /// this node lives.
+    /// When the newest of our pings that it answered, or of our replies that it confirmed, was sent.
+    /// At that time or later it knew that this node lives.
     pub contact: Option<Instant>,
+    /// When the newest of our pings that it answered was sent.
+    answered: Option<Instant>,
+    /// When the newest of our replies that it confirmed was sent.
+    confirmed: Option<Instant>,
     /// When anything of it arrived last over the mesh's links, which may lead by way of another node.
     pub reached: Option<Instant>,
     /// When the newest heartbeat of a link was sent that it answered: as `contact`, but maybe by way of
@@ -77,6 +89,8 @@ impl Sign {
             boot: None,
             heard: None,
             contact: None,
+            answered: None,
+            confirmed: None,
             reached: None,
             echoed: None,
             broke: None,
@@ -98,11 +112,31 @@ impl Sign {
                 .is_some_and(|at| now.saturating_duration_since(at) < REFUSAL_AGE)
     }
 
+    /// Whether this node may leave out its ping at the other node's turn. `interval`: time between beats.
+    ///
+    /// The own ping of the last beat must have its answer, and the other node must keep to its turns.
+    /// An older node does not, nor does one whose clock differs.
+    #[must_use]
+    pub fn may_skip_ping(&self, interval: Duration, now: Instant) -> bool {
+        let age = |sent: Option<Instant>| sent.map(|sent| now.saturating_duration_since(sent));
+        let is_turn = |age: Duration| age.min(age.abs_diff(interval * 2)) < interval / 3;
+        self.broke.is_none()
+            && age(self.answered).is_some_and(|age| age < interval * 3 / 2)
+            && age(self.confirmed).is_some_and(is_turn)
+    }
+
     /// When it was last known to live: heard, or begun to be listened to.
     #[must_use]
     pub fn last(&self) -> Instant {
         self.heard.map_or(self.since, |heard| heard.max(self.since))
     }
+}
+
+/// Whether `own` has the turn to ping `other` at the beat nearest to `wall`, the time since 1970.
+#[must_use]
+pub fn has_turn(own: NodeId, other: NodeId, interval: Duration, wall: Duration) -> bool {
+    let beat = (wall + interval / 2).as_nanos() / interval.as_nanos().max(1);
+    beat.is_multiple_of(2) == (own < other)
 }
 
 /// What was asked about a node.
@@ -236,7 +270,8 @@ impl SignBook {
         sign.heard = Some(now);
         // A token is an echo: one from the future is nonsense.
         if sent <= now {
-            sign.contact = Some(sign.contact.map_or(sent, |contact| contact.max(sent)));
+            sign.answered = sign.answered.max(Some(sent));
+            sign.contact = sign.contact.max(sign.answered);
         }
         sign.broke = None;
         sign.refusals = 0;
@@ -247,6 +282,29 @@ impl SignBook {
                 _ => (ailment, now),
             }),
         };
+    }
+
+    /// It confirmed a reply that was sent at `sent`. `interval`: time between beats.
+    ///
+    /// That stands in for one ping only. A node whose own connections fail thus loses contact, although
+    /// other nodes still reach it.
+    pub fn confirmed(
+        &mut self,
+        node: NodeId,
+        boot: BootId,
+        sent: Instant,
+        interval: Duration,
+        now: Instant,
+    ) {
+        self.heard(node, boot, now);
+        if let Some(sign) = self.signs.get_mut(&node)
+            && sign.boot == Some(boot)
+            && sign.answered.is_some_and(|own| sent < own + interval * 2)
+            && sent <= now
+        {
+            sign.confirmed = sign.confirmed.max(Some(sent));
+            sign.contact = sign.contact.max(sign.confirmed);
+        }
     }
 
     /// What this node finds about another one: as soon as it is clear, and when the time for the answer
@@ -312,6 +370,77 @@ mod tests {
         answer(&mut book, 3_400);
         assert!(!is_calm(&book, 3_400), "this process was late");
         assert!(is_calm(&book, 3_500));
+    }
+
+    const INTERVAL: Duration = Duration::from_millis(100);
+
+    /// Node 2 has answered a ping at 0 and 200 ms, and confirmed a reply at `confirmed` ms.
+    fn taking_turns(start: Instant, confirmed: u64) -> SignBook {
+        let (node, at) = (NodeId(2), |ms| start + Duration::from_millis(ms));
+        let mut book = SignBook::default();
+        book.insert(node, start);
+        book.answered(node, BootId(7), at(0), Ailment::None, at(0));
+        book.confirmed(node, BootId(7), at(confirmed), INTERVAL, at(confirmed));
+        book.answered(node, BootId(7), at(200), Ailment::None, at(200));
+        book
+    }
+
+    #[test]
+    fn exactly_one_of_two_nodes_has_each_turn() {
+        let turns = |own, other| {
+            [7_000, 7_099, 7_230, 7_301].map(|wall| {
+                let wall = Duration::from_millis(wall);
+                has_turn(NodeId(own), NodeId(other), INTERVAL, wall)
+            })
+        };
+        assert_eq!(turns(1, 5), [true, false, true, false]);
+        assert_eq!(turns(5, 1), [false, true, false, true]);
+    }
+
+    #[test]
+    fn a_ping_is_skipped_only_while_the_other_node_keeps_to_its_turns() {
+        let (start, node) = (Instant::now(), NodeId(2));
+        let at = |ms| start + Duration::from_millis(ms);
+        let skips = |book: &SignBook, ms| book.signs[&node].may_skip_ping(INTERVAL, at(ms));
+        assert!(skips(&taking_turns(start, 100), 300));
+        assert!(!skips(&taking_turns(start, 150), 300), "its clock differs");
+        assert!(
+            !skips(&taking_turns(start, 0), 300),
+            "so far that turns meet"
+        );
+
+        let mut book = taking_turns(start, 100);
+        book.confirmed(node, BootId(7), at(295), INTERVAL, at(295));
+        assert!(skips(&book, 300), "its ping came a little early");
+        assert!(!skips(&book, 500), "the own ping at 400 ms has no answer");
+        book.answered(node, BootId(7), at(600), Ailment::None, at(600));
+        assert!(!skips(&book, 700), "it missed its turn at 500 ms");
+
+        let mut book = taking_turns(start, 100);
+        book.broke(node, at(250));
+        assert!(!skips(&book, 300));
+    }
+
+    #[test]
+    fn a_confirmation_stands_in_for_one_ping_of_the_same_start() {
+        let (start, node) = (Instant::now(), NodeId(2));
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut book = taking_turns(start, 100);
+        book.broke(node, at(250));
+        let mut contact_after = |boot, sent, now| {
+            book.confirmed(node, BootId(boot), at(sent), INTERVAL, at(now));
+            book.signs[&node].contact
+        };
+        assert_eq!(contact_after(8, 300, 301), Some(at(200)), "another start");
+        assert_eq!(contact_after(7, 310, 302), Some(at(200)), "from the future");
+        assert_eq!(contact_after(7, 300, 340), Some(at(300)));
+        assert_eq!(
+            contact_after(7, 500, 501),
+            Some(at(300)),
+            "no answer between"
+        );
+        assert_eq!(book.signs[&node].heard, Some(at(501)));
+        assert!(book.signs[&node].broke.is_some(), "that is the own stream");
     }
 
     #[test]

@@ -332,6 +332,13 @@ impl Mesh {
             .map_or(self.signs(), |_| self.remote_signs())
     }
 
+    /// Silence after which a node is unreachable.
+    fn bound_of(&self, node: NodeId) -> Duration {
+        self.remote_signs()
+            .of(node)
+            .map_or(self.shared.bound, |_| REMOTE_BOUND)
+    }
+
     /// Whether a node's port is closed, or nothing of it has arrived lately by any way.
     #[must_use]
     pub fn is_unreachable(&self, node: NodeId) -> bool {
@@ -378,11 +385,7 @@ impl Mesh {
             node: node.0,
             boot: boot.0,
             within_ms: millis(within),
-            bound_ms: millis(
-                self.remote_signs()
-                    .of(node)
-                    .map_or(self.shared.bound, |_| REMOTE_BOUND),
-            ),
+            bound_ms: millis(self.bound_of(node)),
         };
         pulse::inquire(&self.shared.channels, &address, request).await
     }

@@ -6,6 +6,7 @@
 //!     └─ signs ─ control/failure (verdicts), control/lease (this node's own fence)
 //! ```
 //!
+//! While both streams work, two nodes take turns with their pings ([`flotilla_control::sign`]).
 //! A stream that breaks is followed by knocking at the other node's port: if nobody listens there any
 //! more, the process is gone. The signs are facts; what follows from them is decided in `control`.
 
@@ -14,10 +15,11 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use flotilla_control::sign::{Ailment, Finding, Question, Sign, SignBook};
+use flotilla_control::sign::{Ailment, Finding, Question, Sign, SignBook, has_turn};
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::beat::beat;
-use flotilla_raft::{Channels, Lane};
+
+use flotilla_raft::{Channels, Lane, wall};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,7 +28,7 @@ use tracing::debug;
 
 use super::proto::mesh_client::MeshClient;
 use super::proto::{self, InquireRequest, PulseReply, PulseRequest};
-use super::{Own, lock};
+use super::{Mesh, Own, lock};
 
 /// Pings per bound of silence: one or two may be lost or late before a node is suspected.
 pub(super) const PINGS_PER_BOUND: u32 = 5;
@@ -71,7 +73,7 @@ impl Signs {
         self.changed.notified().await;
     }
 
-    /// Resolves when a node has answered a ping since the last call. For one task only.
+    /// Resolves when a node has answered a ping or confirmed a reply since the last call. For one task only.
     pub async fn answered(&self) {
         self.answered.notified().await;
     }
@@ -79,11 +81,6 @@ impl Signs {
     /// See [`SignBook::is_calm`].
     pub(super) fn is_calm(&self, within: Duration) -> bool {
         lock(&self.book).is_calm(Instant::now(), within)
-    }
-
-    /// Something of a node arrived: its own ping.
-    pub(super) fn heard(&self, node: NodeId, boot: BootId) {
-        lock(&self.book).heard(node, boot, Instant::now());
     }
 
     /// A link's heartbeat of a node arrived, maybe by way of another one.
@@ -180,6 +177,49 @@ pub(super) async fn inquire(
     Some(reply.into_inner().finding().into())
 }
 
+/// A time on one stream, in microseconds since the stream `started`.
+fn token(started: Instant) -> u64 {
+    u64::try_from(started.elapsed().as_micros()).unwrap_or_default()
+}
+
+/// The receiving end of one stream of pings.
+pub(super) struct Responder {
+    mesh: Mesh,
+    ailing: Ailing,
+    started: Instant,
+}
+
+impl Responder {
+    pub(super) fn new(mesh: Mesh, ailing: Ailing) -> Self {
+        Self {
+            mesh,
+            ailing,
+            started: Instant::now(),
+        }
+    }
+
+    /// Notes a sign of life. A ping gets a reply, a confirmation none.
+    pub(super) fn respond(&self, request: &PulseRequest) -> Option<PulseReply> {
+        let (node, boot) = (NodeId(request.node), BootId(request.boot));
+        let (signs, own) = (self.mesh.signs_of(node), &self.mesh.shared.own);
+        if let Some(token) = request.confirms {
+            let sent = self.started.checked_add(Duration::from_micros(token))?;
+            let interval = self.mesh.bound_of(node) / PINGS_PER_BOUND;
+            lock(&signs.book).confirmed(node, boot, sent, interval, Instant::now());
+            signs.answered.notify_one();
+            return None;
+        }
+        lock(&signs.book).heard(node, boot, Instant::now());
+        Some(PulseReply {
+            token: request.token,
+            node: own.node.0,
+            boot: own.boot.0,
+            ailment: proto::Ailment::from(self.ailing.get()).into(),
+            own_token: request.has_turn.then(|| token(self.started)),
+        })
+    }
+}
+
 /// The task that pings one node.
 pub(super) struct PulseTask {
     pub(super) own: Own,
@@ -248,7 +288,9 @@ impl PulseTask {
             node: self.own.node.0,
             boot: self.own.boot.0,
             cluster_id: self.own.cluster_id.clone(),
-            token: u64::try_from(started.elapsed().as_micros()).unwrap_or_default(),
+            token: token(started),
+            has_turn: false,
+            confirms: None,
         }
     }
 
@@ -259,28 +301,44 @@ impl PulseTask {
         mut replies: Streaming<PulseReply>,
         started: Instant,
     ) {
-        let mut due = beat(self.bound / PINGS_PER_BOUND);
+        let interval = self.bound / PINGS_PER_BOUND;
+        let mut due = beat(interval);
         loop {
-            tokio::select! {
+            let request = tokio::select! {
                 biased;
                 reply = replies.message() => match reply {
                     Ok(Some(reply)) if reply.node == self.node.0 => self.take(&reply, started),
                     _ => return,
                 },
-                _ = due.tick() => {
-                    // A full stream has pings on their way already.
-                    let _ = requests.try_send(self.ping(started));
-                }
+                _ = due.tick() => self.ping_of_beat(interval, started),
+            };
+            if let Some(request) = request {
+                // A full stream has pings on their way already.
+                let _ = requests.try_send(request);
             }
         }
     }
 
-    fn take(&self, reply: &PulseReply, started: Instant) {
+    fn ping_of_beat(&self, interval: Duration, started: Instant) -> Option<PulseRequest> {
+        let has_turn = has_turn(self.own.node, self.node, interval, wall());
+        let may_skip = |sign: Sign| sign.may_skip_ping(interval, Instant::now());
+        (has_turn || !self.signs.of(self.node).is_some_and(may_skip)).then(|| PulseRequest {
+            has_turn,
+            ..self.ping(started)
+        })
+    }
+
+    /// Notes a reply, and only then confirms it: the other node's lease rests on having been heard.
+    fn take(&self, reply: &PulseReply, started: Instant) -> Option<PulseRequest> {
         let sent = started + Duration::from_micros(reply.token);
         let boot = BootId(reply.boot);
         self.signs.note(self.node, |book, now| {
             book.answered(self.node, boot, sent, reply.ailment().into(), now);
         });
         self.signs.answered.notify_one();
+        reply.own_token.map(|token| PulseRequest {
+            confirms: Some(token),
+            ..self.ping(started)
+        })
     }
 }

@@ -16,11 +16,12 @@ use tracing::{info, warn};
 use super::enroll::Doorkeeper;
 use super::proto::mesh_server::Mesh;
 use super::proto::{
-    Acknowledgement, Ailment, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
+    Acknowledgement, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
     EnrollRequest, Frame, HeartbeatReply, Hello, InquireReply, InquireRequest, LinkReply,
     LinkRequest, PulseReply, PulseRequest, TunnelPart, Welcome, inquire_reply::Finding, link_reply,
     link_request,
 };
+use super::pulse::Responder;
 use super::{Ailing, Body, Inbound, Own, lock, tunnel};
 use crate::telemetry::Metrics;
 
@@ -316,21 +317,14 @@ impl Mesh for MeshService {
         request: Request<Streaming<PulseRequest>>,
     ) -> Result<Response<Self::PulseStream>, Status> {
         let shared = self.shared.clone();
+        let config = &shared.config;
+        let responder = Responder::new(config.mesh.clone(), config.ailing.clone());
         // An error ends the stream; the caller opens it again.
-        let replies = request.into_inner().map_while(move |ping| {
-            let (ping, config) = (ping.ok()?, &shared.config);
-            if ping.cluster_id != config.own.cluster_id {
-                return None;
-            }
-            let signs = config.mesh.signs_of(NodeId(ping.node));
-            signs.heard(NodeId(ping.node), BootId(ping.boot));
-            Some(Ok(PulseReply {
-                token: ping.token,
-                node: config.own.node.0,
-                boot: config.own.boot.0,
-                ailment: Ailment::from(config.ailing.get()).into(),
-            }))
-        });
+        let is_ours = move |ping: &PulseRequest| ping.cluster_id == shared.config.own.cluster_id;
+        let replies = request
+            .into_inner()
+            .map_while(move |request| request.ok().filter(&is_ours))
+            .filter_map(move |request| responder.respond(&request).map(Ok));
         Ok(Response::new(Box::pin(replies)))
     }
 

@@ -331,6 +331,40 @@ async fn a_dead_process_is_found_gone_at_once_and_its_next_start_heard() {
 }
 
 #[tokio::test]
+async fn two_nodes_come_to_take_turns_with_their_pings() {
+    let sides = [Side::new(1).await, Side::new(2).await];
+    let address = |side: &Side| (side.mesh.shared.own.node, side.address.clone());
+    let nodes = sides.iter().map(address).collect();
+    for side in &sides {
+        side.mesh.set_nodes(&nodes);
+    }
+    let interval = BOUND / pulse::PINGS_PER_BOUND;
+    for (side, other) in sides.iter().zip([2, 1]) {
+        let sign = || side.mesh.signs().of(NodeId(other)).expect("listened to");
+        let may_skip = || sign().may_skip_ping(interval, Instant::now());
+        eventually("the other node confirms replies", may_skip).await;
+    }
+}
+
+#[tokio::test]
+async fn a_reply_asks_for_confirmation_only_if_the_caller_offers_it() {
+    let mesh = Mesh::new(own(2), channels(SECRET), metrics());
+    let responder = pulse::Responder::new(mesh, Ailing::default());
+    let asks = |has_turn, confirms| {
+        let reply = responder.respond(&proto::PulseRequest {
+            has_turn,
+            confirms,
+            ..Default::default()
+        });
+        reply.map(|reply| reply.own_token.is_some())
+    };
+    assert_eq!(asks(false, None), Some(false), "as an older node pings");
+    assert_eq!(asks(true, None), Some(true));
+    assert_eq!(asks(false, Some(0)), None, "a confirmation gets no reply");
+    assert_eq!(asks(false, Some(u64::MAX)), None);
+}
+
+#[tokio::test]
 async fn a_port_that_takes_connections_but_never_answers_is_silent_not_gone() {
     // What a stopped process looks like: the kernel accepts for it.
     let frozen = TcpListener::bind("127.0.0.1:0").await.expect("a port");
