@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_model::State;
-use flotilla_model::command::{Command, Entry, Reply};
-use flotilla_model::encoding::{encode_entry, state_hash};
+use flotilla_model::command::{Command, Entry, Origin, Reply};
+use flotilla_model::encoding::{ORIGINS_SINCE, encode_entry, state_hash};
 use flotilla_model::id::{NodeId, RequestId, Revision, UnixMillis};
 use flotilla_storage::{Health, Identity, Storage};
 use openraft::async_runtime::WatchReceiver;
@@ -44,6 +44,8 @@ const HANDOVER: Duration = Duration::from_millis(1500);
 #[derive(Clone)]
 pub struct Group {
     pub(crate) core: Arc<Core>,
+    /// Goes into the entries that this handle proposes.
+    origin: Option<Origin>,
 }
 
 /// What the handle, the tasks and the service share.
@@ -187,7 +189,7 @@ impl Group {
             reads,
         });
         core.spawn(queued, waiting);
-        Ok(Self { core })
+        Ok(Self { core, origin: None })
     }
 
     /// Founds a cluster: this node becomes its single voter. Other nodes join it.
@@ -361,6 +363,16 @@ impl Group {
         written.unwrap_or_else(|_| Err(core.unconfirmed(waited)))
     }
 
+    /// A handle for the proposals of one session: the log refuses them once its participant is served elsewhere.
+    /// While a node reads no origins yet, they go without.
+    #[must_use]
+    pub fn with_origin(&self, origin: Origin) -> Self {
+        Self {
+            core: Arc::clone(&self.core),
+            origin: Some(origin),
+        }
+    }
+
     /// A command as it goes into the log.
     fn item(&self, request: RequestId, command: Command) -> Result<Item, ProposeError> {
         // What is old here says less than what holds: the version never falls.
@@ -376,6 +388,10 @@ impl Group {
             at: UnixMillis(0),
             request,
             command,
+            origin: self
+                .origin
+                .clone()
+                .filter(|_| state.all_read(ORIGINS_SINCE)),
         };
         let command = Bytes::from(encode_entry(&entry));
         if command.len() > COMMAND_MAX {
@@ -562,6 +578,7 @@ impl Core {
         tokio::spawn(
             Duty::new(Group {
                 core: Arc::clone(self),
+                origin: None,
             })
             .run(self.stop.subscribe()),
         );

@@ -434,6 +434,7 @@ mod tests {
             at: UnixMillis(1),
             request: RequestId(1),
             command: Command::Noop,
+            origin: None,
         };
         let mut bytes = encode_entry(&entry);
         assert_eq!(read("T1-N1.7", &bytes).expect("is known"), entry);

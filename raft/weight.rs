@@ -97,6 +97,7 @@ mod tests {
             at: UnixMillis(1),
             request: RequestId(number),
             command,
+            origin: None,
         };
         let applied = state.apply(&entry);
         applied.result.expect("accepted");

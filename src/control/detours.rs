@@ -86,6 +86,12 @@ impl Detours {
         ways.filter_map(|(node, way)| Some((*node, way.via?)))
     }
 
+    /// Whether every link was well at the last look, so that only a new silence can change anything.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.ways.is_empty()
+    }
+
     /// Looks at everybody.
     pub fn look(&mut self, now: Instant, peers: &BTreeMap<NodeId, Peer>) -> Vec<Step> {
         let mut steps = Vec::new();

@@ -85,6 +85,7 @@ impl World {
             at: UnixMillis(1),
             request: RequestId(self.requests),
             command,
+            origin: None,
         })
     }
 

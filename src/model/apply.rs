@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentCommand, Agents};
 use crate::cluster::Node;
-use crate::command::{Command, Entry, Outcome, Rejection, Reply};
+use crate::command::{Command, Entry, Origin, Outcome, Rejection, Reply};
 use crate::deadline::{Deadlines, Due};
 use crate::encoding::{REGIONS_SINCE, VERSION_MIN};
 use crate::event::Event;
@@ -137,7 +137,10 @@ impl State {
         }
         let mut events = Vec::new();
         let mut context = Context::new(entry.at, &mut events);
-        let result = self.run(&mut context, &entry.command);
+        let origin = entry.origin.as_ref();
+        let result = origin
+            .map_or(Ok(()), |origin| self.check_origin(origin, &entry.command))
+            .and_then(|()| self.run(&mut context, &entry.command));
         assert!(
             result.is_ok() || context.events.is_empty(),
             "a refused command changes nothing"
@@ -154,6 +157,20 @@ impl State {
         self.requests
             .remember(self.revision, entry.request, entry.at, answer);
         Applied { result, events }
+    }
+
+    /// Whether a session may still change its participant. A late command would undo what a newer session did.
+    ///
+    /// Joins, departures and moves pass, because they name the session or epoch themselves.
+    ///
+    /// # Errors
+    /// [`Rejection::StaleSession`] if the identity has joined anew; [`Rejection::StaleEpoch`] if it has another home.
+    pub fn check_origin(&self, origin: &Origin, command: &Command) -> Result<(), Rejection> {
+        match self.target_of(command) {
+            Some(present) if present.sid != origin.sid => Err(Rejection::StaleSession),
+            Some(present) if present.home != origin.home => Err(Rejection::StaleEpoch),
+            _ => Ok(()),
+        }
     }
 
     /// When the next `Expire` is due; `None` if nothing is pending. Costs a look-up.

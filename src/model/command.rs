@@ -35,6 +35,19 @@ pub struct Entry {
     pub request: RequestId,
     /// What to do.
     pub command: Command,
+    /// The session that asks for a change of its own participant. Since encoding version 9, behind the rest.
+    #[serde(skip)]
+    pub origin: Option<Origin>,
+}
+
+/// A session as the source of a command. The command is refused if another session or node serves
+/// the participant by then ([`crate::State::check_origin`]).
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Origin {
+    /// The session's sid.
+    pub sid: ParticipantSid,
+    /// The node that runs the session.
+    pub home: NodeId,
 }
 
 /// A participant that wants to join.

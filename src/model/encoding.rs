@@ -34,8 +34,12 @@ use crate::webhook::Outbox;
 /// `Command::NodeReturns`, version 6 `Command::PutRoom`, `Command::StoreDataBlob` and, behind the state
 /// in a snapshot, the participants' data blobs. Version 7 appends `Command::Rejoin`, `Command::Region` and,
 /// behind the data blobs, what the state knows of regions. Version 8 appends the commands for agents,
-/// webhooks and extensions of participants, and their state behind that of regions.
-pub const VERSION: u8 = 8;
+/// webhooks and extensions of participants, and their state behind that of regions. Version 9 appends
+/// the origin to an entry.
+pub const VERSION: u8 = 9;
+
+/// The first version whose entries have an origin.
+pub const ORIGINS_SINCE: u8 = 9;
 
 /// The first version that knows agents, webhooks and extensions.
 pub const SERVICES_SINCE: u8 = 8;
@@ -77,12 +81,19 @@ pub enum DecodeError {
 /// Bytes of an entry.
 #[must_use]
 pub fn encode_entry(entry: &Entry) -> Vec<u8> {
-    encode(entry.command.since_version(), entry)
+    let version = entry.command.since_version();
+    if entry.origin.is_none() && version < ORIGINS_SINCE {
+        return encode(version, entry);
+    }
+    encode(version.max(ORIGINS_SINCE), &(entry, &entry.origin))
 }
 
 /// The entry that [`encode_entry`] of this or an earlier version was given.
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
-    decode(bytes)
+    match bytes.first() {
+        Some(ORIGINS_SINCE..) => decode(bytes).map(|(entry, origin)| Entry { origin, ..entry }),
+        _ => decode(bytes),
+    }
 }
 
 /// Bytes of a whole state. Costs about a microsecond per participant.

@@ -70,6 +70,7 @@ fn encode(request: RequestId, command: Command) -> Vec<u8> {
         at: UnixMillis(0),
         request,
         command,
+        origin: None,
     })
 }
 

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_media::backlog::Share;
 use flotilla_media::command::{Command as EngineCommand, PeerId};
-use flotilla_model::command::{Command, Rejection, Reply};
+use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::Event;
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
@@ -671,12 +671,14 @@ impl Task {
     }
 
     fn propose_now(&mut self, request: RequestId, command: Command) {
-        let group = self.node.group.clone();
-        if self.session.comes_late(&command, &group.state()) {
-            let refused = Err(CommitError::Rejected(Rejection::StaleEpoch));
+        let origin = self.session.origin();
+        // The log checks this too, but only once all nodes read origins.
+        if let Err(late) = self.node.group.state().check_origin(&origin, &command) {
+            let refused = Err(CommitError::Rejected(late));
             self.proposal = Some(Box::pin(std::future::ready((request, refused))));
             return;
         }
+        let group = self.node.group.with_origin(origin);
         let is_unsettled = self.is_unsettled;
         let node = self.node.clone();
         self.proposal = Some(Box::pin(async move {

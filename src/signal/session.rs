@@ -14,8 +14,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use flotilla_model::State;
-use flotilla_model::command::{Command, Rejection, Reply};
+use flotilla_model::command::{Command, Origin, Rejection, Reply};
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{
     Epoch, Identity, ParticipantSid, RequestId, RoomName, TrackSid, UnixMillis,
@@ -401,26 +400,13 @@ impl Session {
         own.into_iter().chain(self.core.proposals.deadline()).min()
     }
 
-    /// Whether a change in the participant's name comes too late, as seen from the newest state that this node has: another
-    /// node is its home. The session hears so from events that are still on their way to it, and what it asks
-    /// for until then (to take back a publication that had been given up, say) is not its to ask any more. The shell
-    /// refuses it ([`Rejection::StaleEpoch`]).
+    /// What the shell adds to this session's proposals, so that the log refuses them after a move.
     #[must_use]
-    pub fn comes_late(&self, command: &Command, state: &State) -> bool {
-        // These say themselves which session or home they mean.
-        let is_checked = matches!(
-            command,
-            Command::Join(_)
-                | Command::JoinWith(..)
-                | Command::Rejoin(_)
-                | Command::Leave { .. }
-                | Command::Depart { .. }
-                | Command::Rehome { .. }
-        );
-        let core = &self.core;
-        let room = state.rooms.get(&core.room);
-        let present = room.and_then(|room| room.participants.get(&core.identity));
-        !is_checked && present.is_some_and(|p| p.sid == core.sid && p.home != core.config.node)
+    pub fn origin(&self) -> Origin {
+        Origin {
+            sid: self.core.sid.clone(),
+            home: self.core.config.node,
+        }
     }
 
     /// Whether the participant is about to leave: the change that says so waits or is under way.

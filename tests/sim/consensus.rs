@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use flotilla_media::command::Command as EngineCommand;
-use flotilla_model::command::Command;
+use flotilla_model::command::{Command, Entry, Origin};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{NodeId, RequestId, UnixMillis};
 
@@ -126,7 +126,9 @@ impl World {
 
     /// An entry is applied somewhere for the first time: what it says of the world as it is.
     fn note_first(&mut self, advance: &Advance) {
-        for ((_, command), (_, result)) in advance.entry.commands.iter().zip(&advance.outcomes) {
+        for (Entry { command, .. }, (_, result)) in
+            advance.entry.commands.iter().zip(&advance.outcomes)
+        {
             if let Command::NodeLostIn {
                 node, stint, cause, ..
             } = command
@@ -182,7 +184,7 @@ impl World {
     /// Proposes a change.
     pub fn propose(&mut self, id: u64, command: Command, waiter: Waiter) -> RequestId {
         let request = self.new_request();
-        self.propose_as(id, request, command, waiter);
+        self.propose_as(id, request, (command, None), waiter);
         request
     }
 
@@ -191,11 +193,18 @@ impl World {
         RequestId(u128::from(self.rng.next()) << 64 | u128::from(self.rng.next()))
     }
 
-    /// Proposes a change under an id.
-    pub fn propose_as(&mut self, id: u64, request: RequestId, command: Command, waiter: Waiter) {
+    /// Proposes a change under an id, with its origin if a session asks for it.
+    pub fn propose_as(
+        &mut self,
+        id: u64,
+        request: RequestId,
+        (command, origin): (Command, Option<Origin>),
+        waiter: Waiter,
+    ) {
         let only_in = matches!(waiter, Waiter::Verdict(_)).then(|| self.node(id).replica.term());
         let pending = Pending {
             command,
+            origin,
             waiter,
             deadline: self.now + PROPOSE_MAX,
             sent: None,
@@ -253,7 +262,13 @@ impl World {
                 again.push(*request);
             }
             pending.sent = Some(now);
-            commands.push((*request, pending.command.clone()));
+            commands.push(Entry {
+                // The leader's stamp counts.
+                at: UnixMillis(0),
+                request: *request,
+                command: pending.command.clone(),
+                origin: pending.origin.clone(),
+            });
         }
         if commands.is_empty() {
             return;
@@ -272,15 +287,10 @@ impl World {
         }
     }
 
-    fn renamed(
-        &mut self,
-        id: u64,
-        commands: Vec<(RequestId, Command)>,
-        again: &[RequestId],
-    ) -> Vec<(RequestId, Command)> {
+    fn renamed(&mut self, id: u64, commands: Vec<Entry>, again: &[RequestId]) -> Vec<Entry> {
         let mut renamed = Vec::new();
-        for (request, command) in commands {
-            let mut name = request;
+        for entry in commands {
+            let (request, mut name) = (entry.request, entry.request);
             if again.contains(&request) {
                 name = self.new_request();
                 self.fact(&Fact::SameAs {
@@ -291,6 +301,7 @@ impl World {
                 if let Some(pending) = process.pending.get(&request) {
                     let copy = Pending {
                         command: pending.command.clone(),
+                        origin: pending.origin.clone(),
                         waiter: Waiter::Orphan,
                         deadline: pending.deadline,
                         sent: pending.sent,
@@ -299,7 +310,10 @@ impl World {
                     process.pending.insert(name, copy);
                 }
             }
-            renamed.push((name, command));
+            renamed.push(Entry {
+                request: name,
+                ..entry
+            });
         }
         renamed
     }
@@ -309,7 +323,7 @@ impl World {
         match message {
             RaftMessage::Forward { commands } => {
                 let wall = self.node(id).wall.at(self.now);
-                let requests: Vec<RequestId> = commands.iter().map(|(id, _)| *id).collect();
+                let requests: Vec<RequestId> = commands.iter().map(|one| one.request).collect();
                 let mut taken = false;
                 self.replica(id, |replica, _, _, out| {
                     taken = replica.propose(wall, commands, out);

@@ -15,7 +15,7 @@ use flotilla_control::sign::{Question, SignBook};
 use flotilla_control::verdict::Case;
 use flotilla_model::State;
 use flotilla_model::cluster::{Node as Record, NodeState};
-use flotilla_model::command::{Command, Rejection, Reply};
+use flotilla_model::command::{Command, Origin, Rejection, Reply};
 use flotilla_model::id::{BootId, NodeId, ParticipantSid, RequestId, RoomName};
 use flotilla_node::control::reconcile::Reconciler;
 use flotilla_node::hub::rooms::Rooms;
@@ -100,6 +100,8 @@ pub enum Waiter {
 pub struct Pending {
     /// The change.
     pub command: Command,
+    /// The session that asks for it.
+    pub origin: Option<Origin>,
     /// Who waits.
     pub waiter: Waiter,
     /// Until when.

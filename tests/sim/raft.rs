@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use flotilla_model::State;
-use flotilla_model::command::{Command, Entry};
+use flotilla_model::command::Entry;
 use flotilla_model::encoding::{decode_snapshot, encode_snapshot, state_hash};
-use flotilla_model::id::{RequestId, UnixMillis};
+use flotilla_model::id::UnixMillis;
 use flotilla_model::request::Requests;
 use flotilla_raft::Change;
 
@@ -368,12 +368,7 @@ impl Replica {
     }
 
     /// Appends to the log; whether this node leads.
-    pub fn propose(
-        &mut self,
-        wall: UnixMillis,
-        commands: Vec<(RequestId, Command)>,
-        out: &mut Vec<Out>,
-    ) -> bool {
+    pub fn propose(&mut self, wall: UnixMillis, commands: Vec<Entry>, out: &mut Vec<Out>) -> bool {
         if self.role != Role::Leader {
             return false;
         }
@@ -400,7 +395,7 @@ impl Replica {
     fn write(
         &mut self,
         at: UnixMillis,
-        commands: Vec<(RequestId, Command)>,
+        commands: Vec<Entry>,
         members: Option<Members>,
         out: &mut Vec<Out>,
     ) {
@@ -493,7 +488,7 @@ impl Replica {
             self.at = self.at.max(entry.at);
             let mut outcomes = Vec::new();
             let mut events = Vec::new();
-            for (request, command) in &entry.commands {
+            for proposed in &entry.commands {
                 let skew = if self.bug == Some(Bug::ClockInApply) {
                     self.id * 1000
                 } else {
@@ -501,10 +496,9 @@ impl Replica {
                 };
                 let applied = self.state.apply(&Entry {
                     at: UnixMillis(entry.at.0 + skew),
-                    request: *request,
-                    command: command.clone(),
+                    ..proposed.clone()
                 });
-                outcomes.push((*request, applied.result));
+                outcomes.push((proposed.request, applied.result));
                 events.push((self.state.revision, applied.events));
             }
             let before = Arc::clone(&self.published);

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_model::command::{Rejection, Reply};
+use flotilla_model::command::Reply;
 use flotilla_model::event::Event;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RequestId, RoomName};
 use flotilla_model::participant::{LeaveReason, Participant};
@@ -522,12 +522,13 @@ impl World {
             match output {
                 Output::Reply(response) => self.reply(id, key, response),
                 Output::Propose { request, command } => {
-                    let late = task.session.comes_late(&command, &state);
-                    if late {
-                        let refused = CommitError::Rejected(Rejection::StaleEpoch);
+                    let origin = task.session.origin();
+                    if let Err(late) = state.check_origin(&origin, &command) {
+                        let refused = CommitError::Rejected(late);
                         task.outcomes.push_back((request, Err(refused)));
                     } else {
-                        self.propose_as(id, request, command, Waiter::Session(key));
+                        let change = (command, Some(origin));
+                        self.propose_as(id, request, change, Waiter::Session(key));
                     }
                 }
                 Output::Claim { epoch } => self.claim(id, key, &room, &sid, epoch),

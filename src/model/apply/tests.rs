@@ -14,7 +14,7 @@ use crate::State;
 use crate::apply::Applied;
 use crate::cluster::{LossCause, Node, NodeState, Stint};
 use crate::command::{
-    Command, CreateRoom, Entry, Outcome, ParticipantUpdate, Rehome, Rejection, Reply,
+    Command, CreateRoom, Entry, Origin, Outcome, ParticipantUpdate, Rehome, Rejection, Reply,
 };
 use crate::event::{Event, RoomEvent};
 use crate::fixture::services::activate;
@@ -56,6 +56,7 @@ impl Replica {
             at: UnixMillis(self.now),
             request: RequestId(self.request),
             command,
+            origin: None,
         }
     }
 
@@ -577,6 +578,43 @@ fn only_the_present_home_takes_a_participant_for_gone() {
             revoke_before: None,
         }
     );
+}
+
+#[test]
+fn only_the_present_session_at_its_home_changes_a_participant() {
+    let mut replica = Replica::new();
+    replica.done(join("r", "a", 2));
+    replica.done(publish("r", "a", "TR_1", Source::Camera));
+    let (room, identity) = (RoomName::from("r"), Identity::from("a"));
+    let changes = [
+        Command::SetTrackMuted {
+            room: room.clone(),
+            identity: identity.clone(),
+            track: "TR_1".into(),
+            muted: true,
+        },
+        Command::UpdateSubscriptions {
+            room: room.clone(),
+            identity: identity.clone(),
+            tracks: [("TR_2".into(), false)].into(),
+        },
+        Command::UnpublishTrack {
+            room,
+            identity,
+            track: "TR_1".into(),
+        },
+    ];
+    for command in changes {
+        let mut rejection_from = |sid: &str, home| {
+            let (sid, home) = (sid.into(), NodeId(home));
+            let mut entry = replica.entry(command.clone());
+            entry.origin = Some(Origin { sid, home });
+            replica.state.apply(&entry).result.err()
+        };
+        assert_eq!(rejection_from("PA_a", 1), Some(Rejection::StaleEpoch));
+        assert_eq!(rejection_from("PA_old", 2), Some(Rejection::StaleSession));
+        assert_eq!(rejection_from("PA_a", 2), None);
+    }
 }
 
 #[test]

@@ -10,10 +10,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::apply::tests::{Replica, node, publish, track};
 use crate::cluster::{LossCause, Node, NodeState, Stint};
-use crate::command::{Command, ParticipantUpdate, Rejection};
+use crate::command::{Command, Origin, ParticipantUpdate, Rejection};
 use crate::export::{Key, Record};
 use crate::fixture::{create, join, join_of, leave};
-use crate::id::{Epoch, Region, RequestId, Revision, UnixMillis};
+use crate::id::{Epoch, NodeId, Region, RequestId, Revision, UnixMillis};
 use crate::participant::LeaveReason;
 use crate::permission::SubscriptionPermission;
 use crate::region::{Founding, Import, RegionCommand, RegionStatus, Report};
@@ -358,7 +358,18 @@ fn entries_of(version: u8) -> Vec<Entry> {
     commands.extend([Command::Expire, Command::Noop]);
     let later = later.iter().take(usize::from(version) - 1);
     commands.extend(later.flat_map(|added| added()));
-    numbered(commands)
+    let with_origin = commands.len();
+    if version >= ORIGINS_SINCE {
+        commands.push(publish("hall", "f", "TR_9", Source::Camera));
+    }
+    let mut entries = numbered(commands);
+    for entry in &mut entries[with_origin..] {
+        entry.origin = Some(Origin {
+            sid: "PA_f".into(),
+            home: NodeId(2),
+        });
+    }
+    entries
 }
 
 fn entries() -> Vec<Entry> {
@@ -373,6 +384,7 @@ fn numbered(commands: Vec<Command>) -> Vec<Entry> {
             at: UnixMillis(1_700_000_000_000 + index as u64 * 100),
             request: RequestId(u128::MAX / 7 * (index as u128 % 6) + index as u128),
             command,
+            origin: None,
         })
         .collect()
 }
@@ -501,8 +513,16 @@ fn reads_fixtures_of_version_6() {
 /// Version 7 has regions behind the data blobs, and the feed between regions.
 #[test]
 fn reads_fixtures_since_version_7() {
-    (7..=VERSION).for_each(read_fixtures_with_regions);
-    assert_eq!(VERSION, 8, "a new version needs commands of its own");
+    (7..=8).for_each(read_fixtures_with_regions);
+}
+
+/// Version 9 has no snapshots of its own: an origin does not stay in a state.
+#[test]
+fn reads_fixtures_of_version_9() {
+    let stored = fixture("entries-v9.bin", || join_entries(&entries_of(9)));
+    assert_eq!(split_entries(&stored), entries_of(9));
+    assert_eq!(join_entries(&entries_of(9)), stored);
+    assert_eq!(VERSION, 9, "a new version needs entries of its own");
 }
 
 fn read_fixtures_with_regions(version: u8) {
@@ -547,7 +567,7 @@ fn refuses_what_is_not_an_encoding() {
     let mut newer = snapshot.clone();
     newer[0] = VERSION + 1;
     let error = decode_snapshot(&newer).expect_err("is not known");
-    let text = "encoding version 9 is not known, this program reads up to 8";
+    let text = "encoding version 10 is not known, this program reads up to 9";
     assert_eq!(error.to_string(), text);
     for length in 1..snapshot.len() {
         let error = decode_snapshot(&snapshot[..length]).expect_err("is cut off");

@@ -34,7 +34,12 @@ pub async fn watch(
     let mut tell = beat(CONFIRM_INTERVAL);
     loop {
         let steps = tokio::select! {
-            _ = look.tick() => detours.look(Instant::now(), &peers(&group, &mesh, &signs)),
+            _ = look.tick() => {
+                if detours.is_idle() && look.is_calm() {
+                    continue;
+                }
+                detours.look(Instant::now(), &peers(&group, &mesh, &signs))
+            }
             Some(answer) = questions.join_next() => match answer {
                 Ok(answer) => {
                     let (node, hearing): (NodeId, Vec<NodeId>) = answer;

@@ -81,6 +81,7 @@ impl World {
             at: WALL,
             request: RequestId(self.requests),
             command,
+            origin: None,
         };
         let before = Arc::new(self.state.clone());
         let applied = self.state.apply(&entry);
@@ -251,6 +252,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
         command: Command::Rehome {
             moves: vec![world.to("anna", 1)],
         },
+        origin: None,
     });
     let revision = world.state.revision;
     let second = world.state.apply(&Entry {
@@ -259,6 +261,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
         command: Command::Rehome {
             moves: vec![world.to("bert", 3)],
         },
+        origin: None,
     });
     let change = |revision, events| {
         Arc::new(Change {

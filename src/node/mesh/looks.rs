@@ -42,10 +42,16 @@ impl Looks {
         self.due = self.due.min(next_beat(ALERT));
     }
 
+    /// Whether no answer is missing and this process runs in time.
+    #[must_use]
+    pub fn is_calm(&self) -> bool {
+        self.signs.is_calm(self.ping_interval * 3 / 2)
+    }
+
     /// Waits for the next look, and returns how long after the last one it was due. Cancel safe.
     pub async fn tick(&mut self) -> Duration {
         // The next look then comes before half of the bound, where suspicion begins.
-        if !self.signs.is_calm(self.ping_interval * 3 / 2) {
+        if !self.is_calm() {
             self.run_soon();
         }
         sleep_until(self.due).await;

@@ -50,6 +50,7 @@ fn run(
             at: world.wall(),
             request: RequestId(1 << 64 | world.state.revision.0 as u128),
             command,
+            origin: None,
         };
         let applied = world.state.apply(&entry);
         applied.result.map_err(CommitError::Rejected)
@@ -300,6 +301,7 @@ fn both_formats_are_spoken() {
         at: WALL,
         request: RequestId(99),
         command,
+        origin: None,
     });
     let result = applied.result.map_err(CommitError::Rejected);
     let bytes = answer.finish(result.as_ref()).expect("created");

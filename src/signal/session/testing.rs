@@ -376,6 +376,7 @@ impl World {
                     at,
                     request,
                     command,
+                    origin: None,
                 };
                 let applied = self.state.apply(&entry);
                 (

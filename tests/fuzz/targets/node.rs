@@ -131,6 +131,7 @@ impl Here {
             at: AT,
             request: RequestId(self.requests),
             command,
+            origin: None,
         });
         // A refusal changes nothing, but counts as a revision all the same.
         let change = Arc::new(Change {

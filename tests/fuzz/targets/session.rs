@@ -497,6 +497,7 @@ impl World {
             at: UnixMillis(self.wall),
             request,
             command,
+            origin: None,
         });
         let result = applied.result.map_err(CommitError::Rejected);
         let outcome = Input::Committed { request, result };

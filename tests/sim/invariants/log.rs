@@ -26,8 +26,13 @@ impl Invariant for Stays {
         let index = entry.index;
         let first = || (node, entry.term, Arc::clone(entry));
         let (by, term, known) = self.0.entry(index).or_insert_with(first);
-        let requests =
-            |entry: &Logged| entry.commands.iter().map(|(id, _)| *id).collect::<Vec<_>>();
+        let requests = |entry: &Logged| {
+            entry
+                .commands
+                .iter()
+                .map(|one| one.request)
+                .collect::<Vec<_>>()
+        };
         if *term == entry.term && (Arc::ptr_eq(known, entry) || requests(known) == requests(entry))
         {
             return Ok(());

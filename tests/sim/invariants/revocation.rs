@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_model::command::Command;
+use flotilla_model::command::{Command, Entry};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
 
@@ -28,7 +28,9 @@ impl Holds {
         let Fact::Applied { advance, .. } = fact else {
             return Ok(());
         };
-        for ((_, command), (_, result)) in advance.entry.commands.iter().zip(&advance.outcomes) {
+        for (Entry { command, .. }, (_, result)) in
+            advance.entry.commands.iter().zip(&advance.outcomes)
+        {
             match command {
                 Command::Leave {
                     room,

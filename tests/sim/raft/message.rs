@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use flotilla_model::command::{Command, Rejection, Reply};
+use flotilla_model::command::{Entry, Rejection, Reply};
 use flotilla_model::id::{RequestId, UnixMillis};
 use flotilla_raft::Change;
 
@@ -26,7 +26,7 @@ pub struct Logged {
     /// Leader's wall clock.
     pub at: UnixMillis,
     /// Commands that share it.
-    pub commands: Vec<(RequestId, Command)>,
+    pub commands: Vec<Entry>,
     /// New members from here on.
     pub members: Option<Members>,
 }
@@ -103,7 +103,7 @@ pub enum RaftMessage {
     /// A follower passes proposals on.
     Forward {
         /// The proposals.
-        commands: Vec<(RequestId, Command)>,
+        commands: Vec<Entry>,
     },
     /// Not taken: whoever was asked does not lead.
     NotLeader {

@@ -336,6 +336,7 @@ fn five_nodes_keep_a_checkpoint_twice() {
             at: UnixMillis(1),
             request: RequestId(u128::MAX),
             command: lost(keepers[0].0, 1),
+            origin: None,
         });
         let next = without.standby(participant);
         (keepers.len(), keepers.get(1).copied() == next)
@@ -396,6 +397,7 @@ proptest! {
             at: UnixMillis(1),
             request: RequestId(u128::MAX),
             command: lost(gone, 1),
+            origin: None,
         });
         let without = standbys(&state);
         for (before, without) in before.iter().zip(&without) {
@@ -406,6 +408,7 @@ proptest! {
             at: UnixMillis(2),
             request: RequestId(u128::MAX - 1),
             command: Command::PutNode(node(gone, 2)),
+            origin: None,
         });
         prop_assert_eq!(standbys(&state), before);
     }

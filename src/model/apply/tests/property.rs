@@ -275,6 +275,7 @@ fn entries() -> impl Strategy<Value = Vec<Entry>> {
                 at: UnixMillis(at),
                 request: RequestId(index as u128),
                 command,
+                origin: None,
             };
             if let Some(earlier) = earlier.filter(|_| again < 2) {
                 entry.request = entries[earlier].request;

@@ -50,6 +50,7 @@ impl Log {
             at: UnixMillis(1_000_000),
             request: RequestId(self.request),
             command,
+            origin: None,
         };
         let applied = self.state.apply(&entry);
         applied.result.expect("is carried out");
@@ -174,6 +175,7 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
                     home: NodeId(home),
                 }],
             },
+            origin: None,
         };
         let applied = log.state.apply(&entry);
         applied.result.expect("is carried out");
@@ -205,6 +207,7 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
             reason: LeaveReason::ClientInitiated,
             revoke_before: None,
         },
+        origin: None,
     };
     let applied = log.state.apply(&entry);
     let orders = log.reconciler.change(&applied.events, &log.state);

@@ -649,8 +649,9 @@ fn who_is_at_home_elsewhere_changes_nothing_here_any_more() {
         reason: LeaveReason::ClientInitiated,
         revoke_before: None,
     };
-    let here = world.state.clone();
-    assert!(!session.comes_late(&unpublish, &here));
+    let (here, origin) = (world.state.clone(), session.origin());
+    let comes_late = |command, state: &State| state.check_origin(&origin, command).is_err();
+    assert!(!comes_late(&unpublish, &here));
     let present = &here.rooms[&room].participants[&identity];
     world.command(Command::Rehome {
         moves: vec![Rehome {
@@ -661,14 +662,10 @@ fn who_is_at_home_elsewhere_changes_nothing_here_any_more() {
             home: NodeId(2),
         }],
     });
-    let session = &world.seats[alice].session;
-    assert!(session.comes_late(&unpublish, &world.state));
+    assert!(comes_late(&unpublish, &world.state));
+    assert!(!comes_late(&leave, &world.state), "that names the session");
     assert!(
-        !session.comes_late(&leave, &world.state),
-        "that names the session"
-    );
-    assert!(
-        !session.comes_late(&unpublish, &State::default()),
+        !comes_late(&unpublish, &State::default()),
         "or who is not there"
     );
 }
