@@ -170,7 +170,7 @@ impl Guard {
         let gone: BTreeSet<NodeId> = voters.filter(|id| is_dead(**id)).copied().collect();
         let contacts: BTreeMap<NodeId, Instant> = signs
             .iter()
-            .filter_map(|(id, sign)| Some((*id, sign.contact?)))
+            .filter_map(|(id, sign)| Some((*id, sign.contact()?)))
             .collect();
         let found = contact(node, view.voters, &gone, &contacts, now);
         let led = match view.leader {

@@ -58,9 +58,6 @@ pub struct Sign {
     pub boot: Option<BootId>,
     /// When anything of it arrived last.
     pub heard: Option<Instant>,
-    /// When the newest of our pings that it answered, or of our replies that it confirmed, was sent.
-    /// At that time or later it knew that this node lives.
-    pub contact: Option<Instant>,
     /// When the newest of our pings that it answered was sent.
     answered: Option<Instant>,
     /// When the newest of our replies that it confirmed was sent.
@@ -88,7 +85,6 @@ impl Sign {
             since: now,
             boot: None,
             heard: None,
-            contact: None,
             answered: None,
             confirmed: None,
             reached: None,
@@ -110,6 +106,13 @@ impl Sign {
             && self
                 .refused_at
                 .is_some_and(|at| now.saturating_duration_since(at) < REFUSAL_AGE)
+    }
+
+    /// When the newest ping or reply was sent that the other node echoed. At that time or later it
+    /// knew that this node lives.
+    #[must_use]
+    pub fn contact(&self) -> Option<Instant> {
+        self.answered.max(self.confirmed)
     }
 
     /// Whether this node may leave out its ping at the other node's turn. `interval`: time between beats.
@@ -210,7 +213,7 @@ impl SignBook {
     #[must_use]
     pub fn is_calm(&self, now: Instant, within: Duration) -> bool {
         let is_recent = |sent| now.saturating_duration_since(sent) < within;
-        let answers = |sign: &Sign| sign.broke.is_none() && sign.contact.is_some_and(is_recent);
+        let answers = |sign: &Sign| sign.broke.is_none() && sign.contact().is_some_and(is_recent);
         self.signs.values().all(answers) && self.delays.recent(now).next().is_none()
     }
 
@@ -271,7 +274,6 @@ impl SignBook {
         // A token is an echo: one from the future is nonsense.
         if sent <= now {
             sign.answered = sign.answered.max(Some(sent));
-            sign.contact = sign.contact.max(sign.answered);
         }
         sign.broke = None;
         sign.refusals = 0;
@@ -303,7 +305,6 @@ impl SignBook {
             && sent <= now
         {
             sign.confirmed = sign.confirmed.max(Some(sent));
-            sign.contact = sign.contact.max(sign.confirmed);
         }
     }
 
@@ -429,7 +430,7 @@ mod tests {
         book.broke(node, at(250));
         let mut contact_after = |boot, sent, now| {
             book.confirmed(node, BootId(boot), at(sent), INTERVAL, at(now));
-            book.signs[&node].contact
+            book.signs[&node].contact()
         };
         assert_eq!(contact_after(8, 300, 301), Some(at(200)), "another start");
         assert_eq!(contact_after(7, 310, 302), Some(at(200)), "from the future");

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 use flotilla_control::sign::{Ailment, Finding, Question, Sign, SignBook, has_turn};
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::beat::beat;
-
 use flotilla_raft::{Channels, Lane, wall};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
@@ -328,7 +327,7 @@ impl PulseTask {
         })
     }
 
-    /// Notes a reply, and only then confirms it: the other node's lease rests on having been heard.
+    /// Notes a reply and returns its confirmation. The other node renews its lease by that, so the note comes first.
     fn take(&self, reply: &PulseReply, started: Instant) -> Option<PulseRequest> {
         let sent = started + Duration::from_micros(reply.token);
         let boot = BootId(reply.boot);

@@ -227,7 +227,7 @@ async fn a_node_is_reached_by_way_of_another_one() {
     assert_eq!(receiver.next().await.sequence, 7);
     let sign = || sender.signs().of(NodeId(2)).expect("known");
     eventually("a heartbeat is answered", || sign().echoed.is_some()).await;
-    assert_eq!(sign().contact, None, "signs of life stay direct");
+    assert_eq!(sign().contact(), None, "signs of life stay direct");
     // Both ends count it.
     let signs = receiver.mesh.signs();
     receiver
@@ -298,7 +298,7 @@ async fn a_dead_process_is_found_gone_at_once_and_its_next_start_heard() {
     let watcher = Mesh::new(own(1), channels(SECRET), metrics());
     watcher.set_nodes(&BTreeMap::from([(NodeId(2), other.address.clone())]));
     let sign = || watcher.signs().of(NodeId(2)).expect("listened to");
-    eventually("it answers", || sign().contact.is_some()).await;
+    eventually("it answers", || sign().contact().is_some()).await;
     assert_eq!(sign().boot, Some(BootId(200)));
     assert!(!sign().is_gone(Instant::now()));
     assert_eq!(sign().ailment, None);
@@ -321,7 +321,7 @@ async fn a_dead_process_is_found_gone_at_once_and_its_next_start_heard() {
 
     other.serve().await;
     eventually("it is heard again", || {
-        !sign().is_gone(Instant::now()) && sign().contact.is_some_and(|at| at > cut)
+        !sign().is_gone(Instant::now()) && sign().contact().is_some_and(|at| at > cut)
     })
     .await;
     let find = watcher.signs().find(NodeId(2), BootId(200), BOUND, BOUND);
