@@ -9,10 +9,14 @@
 //! beat 0   node 1 ─ ping → node 2 ─ reply → node 1 ─ confirmation → node 2
 //! beat 1   node 2 ─ ping → node 1 ─ reply → node 2 ─ confirmation → node 1
 //! ```
+//!
+//! In a region without participants, nodes rest. A reply then promises that no silence counts for
+//! [`REST`]. The promise stands in for the next pings, so a lease still ends before a verdict.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use flotilla_model::State;
 use flotilla_model::id::{BootId, NodeId};
 
 use crate::delay::Delays;
@@ -48,6 +52,9 @@ pub enum Finding {
 const REFUSALS: u32 = 2;
 /// A refusal older than this says nothing of the present.
 const REFUSAL_AGE: Duration = Duration::from_secs(1);
+/// Time for which a promise holds. An idle node that freezes is found later by up to as much.
+/// It must not rise in a later version: a node that starts keeps the promises of its last start.
+pub const REST: Duration = Duration::from_millis(1100);
 
 /// What is known of another node's life.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +69,12 @@ pub struct Sign {
     answered: Option<Instant>,
     /// When the newest of our replies that it confirmed was sent.
     confirmed: Option<Instant>,
+    /// Until when this node has promised to count no silence.
+    promised: Option<Instant>,
+    /// Until when the other node's promise stands in for pings.
+    rests_until: Option<Instant>,
+    /// When that promise last stood in for a ping.
+    rested: Option<Instant>,
     /// When anything of it arrived last over the mesh's links, which may lead by way of another node.
     pub reached: Option<Instant>,
     /// When the newest heartbeat of a link was sent that it answered: as `contact`, but maybe by way of
@@ -87,6 +100,9 @@ impl Sign {
             heard: None,
             answered: None,
             confirmed: None,
+            promised: None,
+            rests_until: None,
+            rested: None,
             reached: None,
             echoed: None,
             broke: None,
@@ -108,11 +124,11 @@ impl Sign {
                 .is_some_and(|at| now.saturating_duration_since(at) < REFUSAL_AGE)
     }
 
-    /// When the newest ping or reply was sent that the other node echoed. At that time or later it
-    /// knew that this node lives.
+    /// When the newest ping or reply was sent that the other node echoed, or a promise stood in for one.
+    /// The other node counts no silence before that time.
     #[must_use]
     pub fn contact(&self) -> Option<Instant> {
-        self.answered.max(self.confirmed)
+        self.answered.max(self.confirmed).max(self.rested)
     }
 
     /// Whether this node may leave out its ping at the other node's turn. `interval`: time between beats.
@@ -133,6 +149,19 @@ impl Sign {
     pub fn last(&self) -> Instant {
         self.heard.map_or(self.since, |heard| heard.max(self.since))
     }
+
+    /// From when its silence counts. That is in the future while it rests.
+    #[must_use]
+    pub fn silent_from(&self) -> Instant {
+        self.last().max(self.promised.unwrap_or(self.since))
+    }
+}
+
+/// Whether no node of this region serves a participant. Takes time in proportion to the rooms.
+#[must_use]
+pub fn is_idle(state: &State) -> bool {
+    let mut homes = state.rooms.values().flat_map(|room| room.homes.keys());
+    !homes.any(|home| state.nodes.contains_key(home))
 }
 
 /// Whether `own` has the turn to ping `other` at the beat nearest to `wall`, the time since 1970.
@@ -162,6 +191,7 @@ pub struct Question {
 pub struct SignBook {
     signs: BTreeMap<NodeId, Sign>,
     delays: Delays,
+    is_idle: bool,
 }
 
 impl SignBook {
@@ -182,6 +212,14 @@ impl SignBook {
         self.signs.entry(node).or_insert_with(|| Sign::new(now));
     }
 
+    /// As [`SignBook::insert`], for a node of this region. It may still rest on a promise of this node's last start.
+    pub fn insert_with_promise(&mut self, node: NodeId, now: Instant) {
+        self.signs.entry(node).or_insert_with(|| Sign {
+            promised: Some(now + REST),
+            ..Sign::new(now)
+        });
+    }
+
     /// A node is no longer listened to.
     pub fn remove(&mut self, node: NodeId) {
         self.signs.remove(&node);
@@ -196,7 +234,7 @@ impl SignBook {
     /// How long a node has been silent, this process's own delays taken off.
     #[must_use]
     pub fn silence(&self, sign: &Sign, now: Instant) -> Duration {
-        let last = sign.last();
+        let last = sign.silent_from();
         let own = self.delays.since(last);
         now.saturating_duration_since(last).saturating_sub(own)
     }
@@ -215,6 +253,55 @@ impl SignBook {
         let is_recent = |sent| now.saturating_duration_since(sent) < within;
         let answers = |sign: &Sign| sign.broke.is_none() && sign.contact().is_some_and(is_recent);
         self.signs.values().all(answers) && self.delays.recent(now).next().is_none()
+    }
+
+    /// Whether this node asks for promises and gives them.
+    #[must_use]
+    pub const fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
+    /// Notes what [`is_idle`] finds. `false` must come before this node serves a participant.
+    pub const fn set_idle(&mut self, is_idle: bool) {
+        self.is_idle = is_idle;
+    }
+
+    /// An idle node asks for a promise. Returns its length, if this node is idle too.
+    pub fn promise(&mut self, node: NodeId, boot: BootId, now: Instant) -> Option<Duration> {
+        let sign = self.signs.get_mut(&node)?;
+        (self.is_idle && sign.boot == Some(boot)).then(|| {
+            sign.promised = Some(now + REST);
+            REST
+        })
+    }
+
+    /// The reply to the ping that was sent at `sent` has a promise of this `length`.
+    /// A tenth of it is the margin for clocks that do not run equally fast.
+    pub fn begin_rest(&mut self, node: NodeId, sent: Instant, length: Duration) {
+        if let Some(sign) = self.signs.get_mut(&node)
+            && sign.answered == Some(sent)
+        {
+            sign.rests_until = Some(sent + length.min(REST) * 9 / 10);
+        }
+    }
+
+    /// Lets a node's promise stand in for the ping that is due. Returns whether it does.
+    pub fn rest(&mut self, node: NodeId, now: Instant) -> bool {
+        let holds = |sign: &&mut Sign| sign.rests_until.is_some_and(|until| now < until);
+        match self.signs.get_mut(&node).filter(holds) {
+            Some(sign) if self.is_idle => {
+                sign.rested = Some(now);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// The next ping to a node is sent in any case. [`SignBook::find`] needs its answer.
+    pub fn end_rest(&mut self, node: NodeId) {
+        if let Some(sign) = self.signs.get_mut(&node) {
+            sign.rests_until = None;
+        }
     }
 
     /// Something of a node arrived: its own ping.
@@ -254,6 +341,7 @@ impl SignBook {
     pub fn broke(&mut self, node: NodeId, now: Instant) {
         if let Some(sign) = self.signs.get_mut(&node) {
             sign.broke = Some(now);
+            sign.rests_until = None;
         }
     }
 
@@ -442,6 +530,66 @@ mod tests {
         );
         assert_eq!(book.signs[&node].heard, Some(at(501)));
         assert!(book.signs[&node].broke.is_some(), "that is the own stream");
+    }
+
+    /// An idle node's book. Node 2 has answered a ping of `start` with a promise.
+    fn resting(start: Instant) -> SignBook {
+        let mut book = SignBook::default();
+        book.set_idle(true);
+        book.insert(NodeId(2), start);
+        book.answered(NodeId(2), BootId(7), start, Ailment::None, start);
+        book.begin_rest(NodeId(2), start, REST);
+        book
+    }
+
+    #[test]
+    fn a_promise_stands_in_for_pings_until_shortly_before_its_end() {
+        let (start, node) = (Instant::now(), NodeId(2));
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut book = resting(start);
+        book.begin_rest(node, start, REST * 100);
+        book.begin_rest(node, at(5_000), REST);
+        assert!(book.rest(node, at(900)));
+        assert!(!book.rest(node, at(1_000)));
+        assert_eq!(book.signs[&node].contact(), Some(at(900)));
+    }
+
+    #[test]
+    fn a_participant_a_question_or_a_broken_stream_ends_a_rest() {
+        let (start, node) = (Instant::now(), NodeId(2));
+        let mut books = [resting(start), resting(start), resting(start)];
+        books[0].set_idle(false);
+        books[1].end_rest(node);
+        books[2].broke(node, start);
+        for mut book in books {
+            assert!(!book.rest(node, start + INTERVAL));
+            assert_eq!(book.signs[&node].contact(), Some(start));
+        }
+    }
+
+    #[test]
+    fn silence_counts_from_the_end_of_a_promise() {
+        let (start, node) = (Instant::now(), NodeId(2));
+        let silence = |book: &SignBook| book.silence(&book.signs[&node], start + REST + INTERVAL);
+        let mut book = resting(start);
+        assert_eq!(book.promise(node, BootId(8), start), None, "another start");
+        assert_eq!(silence(&book), REST + INTERVAL);
+        assert_eq!(book.promise(node, BootId(7), start), Some(REST));
+        book.set_idle(false);
+        assert_eq!(book.promise(node, BootId(7), start + INTERVAL), None);
+        assert_eq!(silence(&book), INTERVAL, "the first promise still holds");
+
+        let mut next_start = SignBook::default();
+        next_start.insert_with_promise(node, start);
+        assert_eq!(silence(&next_start), INTERVAL);
+    }
+
+    #[test]
+    fn only_participants_of_the_own_region_count() {
+        let mut state = crate::fixture::World::new().state;
+        assert!(!is_idle(&state));
+        state.nodes.remove(&NodeId(1));
+        assert!(is_idle(&state));
     }
 
     #[test]

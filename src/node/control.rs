@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flotilla_control::sign::is_idle;
 use flotilla_model::State;
 use flotilla_model::event::Event;
 use flotilla_model::id::{BootId, NodeId};
@@ -42,7 +43,7 @@ use health::Outcomes;
 use reconcile::{Reconciler, ShardOrder};
 use takeovers::Takeovers;
 
-/// How often rooms and participants are counted for the metrics.
+/// How often rooms and participants are counted. A region without participants begins to rest then.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a relay stays that nobody at home here wants any more: whom it was for may have moved just now,
@@ -92,6 +93,9 @@ impl Follower {
                 change = feed.next() => match change {
                     Ok(change) => {
                         state = change.state.clone();
+                        if !change.events.is_empty() {
+                            self.mesh.signs().set_idle(false);
+                        }
                         let before = &change.before;
                         self.takeovers.decided(before, &state, &change.events);
                         self.outcomes.note(Instant::now(), self.node, &change.events);
@@ -136,6 +140,7 @@ impl Follower {
                 }
                 _ = count.tick() => {
                     self.count(&state);
+                    self.mesh.signs().set_idle(is_idle(&state));
                     self.hub.forget_old();
                 }
             }
@@ -144,6 +149,7 @@ impl Follower {
 
     /// Everything anew from a state: at the start and after a gap.
     async fn restart(&self, reconciler: &mut Reconciler, state: &Arc<State>) {
+        self.mesh.signs().set_idle(false);
         self.link(state);
         let orders = reconciler.everything(state);
         self.send(orders).await;

@@ -296,7 +296,11 @@ impl Mesh {
             )
             .run(),
         );
-        signs.insert(node);
+        if is_remote {
+            signs.insert(node);
+        } else {
+            signs.insert_with_promise(node);
+        }
         let pulse = pulse::PulseTask {
             own: self.shared.own.clone(),
             node,
@@ -343,7 +347,7 @@ impl Mesh {
     #[must_use]
     pub fn is_unreachable(&self, node: NodeId) -> bool {
         self.signs_of(node).of(node).is_some_and(|sign| {
-            let last = sign.last().max(sign.reached.unwrap_or(sign.since));
+            let last = sign.silent_from().max(sign.reached.unwrap_or(sign.since));
             sign.refusals > 0 && sign.reached < sign.refused_at
                 || last.elapsed() > UNREACHABLE_AFTER.max(self.shared.bound)
         })

@@ -45,6 +45,8 @@ bugs! {
     LeaseNotAsked = "lease-not-asked",
     /// One node's impression is a verdict.
     VerdictAlone = "verdict-alone",
+    /// A node counts the silence of a node that rests on its promise.
+    PromiseForgotten = "promise-forgotten",
     /// The former home is not asked to let go and does not look at the log.
     FormerHomeKeepsOn = "former-home-keeps-on",
     /// An engine takes relay packets of any epoch.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_control::guard::{Deed, Guard, WayBack, way_back};
 use flotilla_control::judge::{ASK_AGAIN, Judge, Step, View};
 use flotilla_control::orphans::Orphan;
-use flotilla_control::sign::{Ailment, Question};
+use flotilla_control::sign::{Ailment, Question, is_idle};
 use flotilla_model::State;
 use flotilla_model::cluster::{LossCause, Stint};
 use flotilla_model::command::Command;
@@ -225,27 +225,56 @@ impl World {
         let now = self.instant();
         let here = self.now;
         let ailing = self.is_ailing(id);
+        let forgets = self.bug == Some(Bug::PromiseForgotten);
         let process = self.process(id);
         let (own, other) = (End::Node(id), End::Node(from));
         match message {
-            Message::Ping { boot, to, sent } => {
+            Message::Ping {
+                boot,
+                to,
+                sent,
+                is_idle,
+            } => {
                 if to != process.boot {
                     self.datagram(own, other, Message::Refused { broke: true });
                     return;
                 }
                 process.book.heard(NodeId(from), boot, now);
+                let rest = match (is_idle, forgets) {
+                    (false, _) => None,
+                    (true, false) => process.book.promise(NodeId(from), boot, now),
+                    (true, true) => process.book.clone().promise(NodeId(from), boot, now),
+                };
                 let boot = process.boot;
-                self.stream(own, other, PULSE, Message::Pong { boot, sent, ailing });
+                self.stream(
+                    own,
+                    other,
+                    PULSE,
+                    Message::Pong {
+                        boot,
+                        sent,
+                        ailing,
+                        rest,
+                    },
+                );
             }
-            Message::Pong { boot, sent, ailing } => {
+            Message::Pong {
+                boot,
+                sent,
+                ailing,
+                rest,
+            } => {
                 let is_open =
                     matches!(process.pulses.get(&from), Some(Pulse::Open(to, _)) if *to == boot);
                 if is_open {
                     let ailment = if ailing { Ailment::Disk } else { Ailment::None };
                     let sent = self.base.instant(sent);
-                    self.process(id)
-                        .book
-                        .answered(NodeId(from), boot, sent, ailment, now);
+                    let book = &mut self.process(id).book;
+                    book.answered(NodeId(from), boot, sent, ailment, now);
+                    if let Some(length) = rest {
+                        book.begin_rest(NodeId(from), sent, length);
+                        self.witness.coverage.rests += 1;
+                    }
                 }
             }
             Message::Knock => {
@@ -284,6 +313,7 @@ impl World {
                 bound,
                 within,
             } => {
+                process.book.end_rest(NodeId(node));
                 process.answering.push(Answering {
                     from,
                     id: number,
@@ -315,15 +345,27 @@ impl World {
 
     fn pulse(&mut self, id: u64) {
         let (now, here) = (self.instant(), self.now);
+        let is_idle = is_idle(self.node(id).replica.state());
         let process = self.process(id);
+        process.book.set_idle(is_idle);
         let boot = process.boot;
         let mut sends = Vec::new();
         for (other, pulse) in &mut process.pulses {
             match pulse {
                 Pulse::Open(to, next) if *next <= here => {
                     *next = here + PING;
-                    let (to, sent) = (*to, here);
-                    sends.push((*other, Some(Message::Ping { boot, to, sent })));
+                    if !process.book.rest(NodeId(*other), now) {
+                        let (to, sent) = (*to, here);
+                        sends.push((
+                            *other,
+                            Some(Message::Ping {
+                                boot,
+                                to,
+                                sent,
+                                is_idle,
+                            }),
+                        ));
+                    }
                 }
                 Pulse::Open(..) => {}
                 Pulse::Knocking(pause, next, sent) => match *sent {
@@ -362,7 +404,7 @@ impl World {
         let process = self.process(id);
         process.pulses.retain(|other, _| others.contains(other));
         for other in others {
-            process.book.insert(NodeId(*other), now);
+            process.book.insert_with_promise(NodeId(*other), now);
             process
                 .pulses
                 .entry(*other)

@@ -521,6 +521,9 @@ impl World {
     /// An administrator does something now and then.
     pub fn administrate(&mut self) {
         self.keep_members();
+        if self.clients.is_empty() {
+            return;
+        }
         let roll = self.rng.below(1000);
         let number = self.rng.below(self.clients.len() as u64) as usize;
         let (room, identity) = {

@@ -24,6 +24,8 @@ pub enum Message {
         to: BootId,
         /// When it was sent.
         sent: Time,
+        /// The sender asks for a promise.
+        is_idle: bool,
     },
     /// Its answer.
     Pong {
@@ -33,6 +35,8 @@ pub enum Message {
         sent: Time,
         /// What is wrong with the sender.
         ailing: bool,
+        /// The length of a promise.
+        rest: Option<Duration>,
     },
     /// Does anybody listen?
     Knock,

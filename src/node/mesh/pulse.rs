@@ -6,7 +6,7 @@
 //!     └─ signs ─ control/failure (verdicts), control/lease (this node's own fence)
 //! ```
 //!
-//! While both streams work, two nodes take turns with their pings ([`flotilla_control::sign`]).
+//! While both streams work, two nodes take turns with their pings, or rest ([`flotilla_control::sign`]).
 //! A stream that breaks is followed by knocking at the other node's port: if nobody listens there any
 //! more, the process is gone. The signs are facts; what follows from them is decided in `control`.
 
@@ -72,9 +72,14 @@ impl Signs {
         self.changed.notified().await;
     }
 
-    /// Resolves when a node has answered a ping or confirmed a reply since the last call. For one task only.
+    /// Resolves when a node has renewed its contact since the last call. For one task only.
     pub async fn answered(&self) {
         self.answered.notified().await;
+    }
+
+    /// See [`SignBook::set_idle`].
+    pub fn set_idle(&self, is_idle: bool) {
+        lock(&self.book).set_idle(is_idle);
     }
 
     /// See [`SignBook::is_calm`].
@@ -94,6 +99,10 @@ impl Signs {
 
     pub(super) fn insert(&self, node: NodeId) {
         lock(&self.book).insert(node, Instant::now());
+    }
+
+    pub(super) fn insert_with_promise(&self, node: NodeId) {
+        lock(&self.book).insert_with_promise(node, Instant::now());
     }
 
     pub(super) fn remove(&self, node: NodeId) {
@@ -130,6 +139,7 @@ impl Signs {
             within,
             asked: Instant::now(),
         };
+        lock(&self.book).end_rest(node);
         loop {
             let finding = lock(&self.book).find(&question, Instant::now());
             if let Some(finding) = finding {
@@ -208,13 +218,20 @@ impl Responder {
             signs.answered.notify_one();
             return None;
         }
-        lock(&signs.book).heard(node, boot, Instant::now());
+        let (mut book, now) = (lock(&signs.book), Instant::now());
+        book.heard(node, boot, now);
+        let rest = if request.is_idle {
+            book.promise(node, boot, now)
+        } else {
+            None
+        };
         Some(PulseReply {
             token: request.token,
             node: own.node.0,
             boot: own.boot.0,
             ailment: proto::Ailment::from(self.ailing.get()).into(),
-            own_token: request.has_turn.then(|| token(self.started)),
+            own_token: (request.has_turn && rest.is_none()).then(|| token(self.started)),
+            rest_ms: rest.and_then(|length| length.as_millis().try_into().ok()),
         })
     }
 }
@@ -290,6 +307,7 @@ impl PulseTask {
             token: token(started),
             has_turn: false,
             confirms: None,
+            is_idle: false,
         }
     }
 
@@ -319,10 +337,16 @@ impl PulseTask {
     }
 
     fn ping_of_beat(&self, interval: Duration, started: Instant) -> Option<PulseRequest> {
+        let (mut book, now) = (lock(&self.signs.book), Instant::now());
+        if book.rest(self.node, now) {
+            self.signs.answered.notify_one();
+            return None;
+        }
         let has_turn = has_turn(self.own.node, self.node, interval, wall());
-        let may_skip = |sign: Sign| sign.may_skip_ping(interval, Instant::now());
-        (has_turn || !self.signs.of(self.node).is_some_and(may_skip)).then(|| PulseRequest {
+        let may_skip = |sign: &Sign| sign.may_skip_ping(interval, now);
+        (has_turn || !book.of(self.node).is_some_and(may_skip)).then(|| PulseRequest {
             has_turn,
+            is_idle: book.is_idle(),
             ..self.ping(started)
         })
     }
@@ -333,6 +357,9 @@ impl PulseTask {
         let boot = BootId(reply.boot);
         self.signs.note(self.node, |book, now| {
             book.answered(self.node, boot, sent, reply.ailment().into(), now);
+            if let Some(length) = reply.rest_ms {
+                book.begin_rest(self.node, sent, Duration::from_millis(length.into()));
+            }
         });
         self.signs.answered.notify_one();
         reply.own_token.map(|token| PulseRequest {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_control::sign::Ailment;
+use flotilla_control::sign::{Ailment, REST};
 use flotilla_model::State;
 use flotilla_raft::ChannelsConfig;
 use tokio::net::TcpListener;
@@ -330,14 +330,39 @@ async fn a_dead_process_is_found_gone_at_once_and_its_next_start_heard() {
     assert_eq!(find.await, Finding::Gone, "another start answers");
 }
 
-#[tokio::test]
-async fn two_nodes_come_to_take_turns_with_their_pings() {
+/// Nodes 1 and 2, which ping each other.
+async fn pair() -> [Side; 2] {
     let sides = [Side::new(1).await, Side::new(2).await];
     let address = |side: &Side| (side.mesh.shared.own.node, side.address.clone());
     let nodes = sides.iter().map(address).collect();
     for side in &sides {
         side.mesh.set_nodes(&nodes);
     }
+    sides
+}
+
+#[tokio::test]
+async fn idle_nodes_rest_until_one_of_them_has_a_participant() {
+    let sides = pair().await;
+    let sign = || sides[0].mesh.signs().of(NodeId(2)).expect("listened to");
+    for side in &sides {
+        side.mesh.signs().set_idle(true);
+    }
+    let rests = || sign().contact() > Some(sign().last() + BOUND);
+    eventually("a promise stands in for pings", rests).await;
+
+    sides[1].mesh.signs().set_idle(false);
+    let busy = Instant::now();
+    eventually("the other node asks for no more promises", || {
+        sign().last() > busy + REST * 2 && sign().silent_from() == sign().last()
+    })
+    .await;
+    assert!(!rests(), "and it gives none");
+}
+
+#[tokio::test]
+async fn two_nodes_come_to_take_turns_with_their_pings() {
+    let sides = pair().await;
     let interval = BOUND / pulse::PINGS_PER_BOUND;
     for (side, other) in sides.iter().zip([2, 1]) {
         let sign = || side.mesh.signs().of(NodeId(other)).expect("listened to");
@@ -372,7 +397,10 @@ async fn a_port_that_takes_connections_but_never_answers_is_silent_not_gone() {
     let side = Side::new(2).await;
     side.mesh.set_nodes(&BTreeMap::from([(NodeId(3), address)]));
     let bound = Duration::from_millis(100);
-    let find = side.mesh.signs().find(NodeId(3), BootId(300), bound, BOUND);
+    let find = side
+        .mesh
+        .signs()
+        .find(NodeId(3), BootId(300), bound, REST + BOUND);
     assert_eq!(find.await, Finding::Silent);
     assert!(
         !side

@@ -1,7 +1,9 @@
 //! Seeds hold every invariant, one seed is one run, and the runs met what they are meant to meet.
 
+use std::time::Instant;
+
 use sim::plan::Plan;
-use sim::run::{run, run_seeds, shrink};
+use sim::run::{Record, run, run_seeds, shrink};
 
 /// How many seeds run with every change.
 const SEEDS: u64 = 500;
@@ -48,6 +50,24 @@ fn seeds_hold_every_invariant() {
     for (kind, name) in sim::plan::Kind::ALL {
         assert!(met.faults.contains_key(name), "no {kind:?} at all");
     }
+}
+
+#[test]
+fn clusters_without_clients_rest_and_hold_every_invariant() {
+    let mut record = Record::default();
+    for seed in 0..SEEDS / 5 {
+        let plan = Plan {
+            clients: 0,
+            ..Plan::of_seed(seed)
+        };
+        record.add(&plan, run(&plan), Instant::now());
+    }
+    if let Some((plan, violation)) = record.failed.first() {
+        panic!("{violation}\n{plan}");
+    }
+    let met = &record.coverage;
+    let lost = met.nodes_lost.get("unreachable").copied().unwrap_or(0);
+    assert!(met.rests >= 10_000 && lost >= 20, "{met:?}");
 }
 
 #[test]
