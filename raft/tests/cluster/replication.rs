@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_model::cluster::NodeState;
-use flotilla_model::command::{Command, Join, Outcome, ParticipantUpdate};
-use flotilla_model::id::{BootId, RoomName, UnixMillis};
+use flotilla_model::cluster::{Formats, NodeState};
+use flotilla_model::command::{Command, Join, Origin, Outcome, ParticipantUpdate, Rejection};
+use flotilla_model::id::{BootId, NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::Client;
 use flotilla_model::permission::Permission;
 use flotilla_raft::ProposeError;
@@ -141,6 +141,10 @@ async fn few_large_changes_do_not_stay_in_the_log() {
 /// A node's record and a participant that it serves.
 async fn enter(cluster: &Cluster, identity: &str) {
     let node = cluster.any();
+    let formats = Formats {
+        log: flotilla_model::encoding::VERSION,
+        ..Formats::UNTOLD
+    };
     let record = flotilla_model::cluster::Node {
         id: node.id,
         region: "default".into(),
@@ -151,7 +155,7 @@ async fn enter(cluster: &Cluster, identity: &str) {
         relay_addresses: Vec::new(),
         capacity: 0,
         state: NodeState::Serving,
-        version: String::new(),
+        version: formats.tell("0.1.0"),
     };
     node.propose(Command::PutNode(record))
         .await
@@ -187,19 +191,39 @@ async fn enter(cluster: &Cluster, identity: &str) {
     joined.expect("applied");
 }
 
-#[tokio::test]
-async fn what_is_there_already_is_not_logged() {
-    let cluster = Cluster::of(1, |_| {}).await;
-    enter(&cluster, "ann").await;
-    let group = cluster.any().group.clone();
-    let rename = |name: &str| Command::UpdateParticipant {
+fn rename(name: &str) -> Command {
+    Command::UpdateParticipant {
         room: "call".into(),
         identity: "ann".into(),
         update: ParticipantUpdate {
             name: Some(name.to_owned()),
             ..ParticipantUpdate::default()
         },
-    };
+    }
+}
+
+#[tokio::test]
+async fn the_log_refuses_commands_of_a_former_home_or_session() {
+    let cluster = Cluster::of(1, |_| {}).await;
+    enter(&cluster, "ann").await;
+    let node = cluster.any();
+    for (sid, home, expected) in [
+        ("PA_1", NodeId(7), Some(Rejection::StaleEpoch)),
+        ("PA_0", node.id, Some(Rejection::StaleSession)),
+        ("PA_1", node.id, None),
+    ] {
+        let sid = sid.into();
+        let group = node.group.with_origin(Origin { sid, home });
+        let result = group.propose(request(), rename("Ann")).await;
+        assert_eq!(result.err(), expected.map(ProposeError::Rejected));
+    }
+}
+
+#[tokio::test]
+async fn what_is_there_already_is_not_logged() {
+    let cluster = Cluster::of(1, |_| {}).await;
+    enter(&cluster, "ann").await;
+    let group = cluster.any().group.clone();
     let ask = |name| group.propose_unless_met(request(), rename(name));
     let first = ask("Ann").await.expect("applied");
     let revision = group.state().revision;
