@@ -261,7 +261,7 @@ impl SignBook {
         self.is_idle
     }
 
-    /// Notes what [`is_idle`] finds. `false` must come before this node serves a participant.
+    /// Notes what [`is_idle`] finds. A late `false` delays verdicts, but no lease outlasts one.
     pub const fn set_idle(&mut self, is_idle: bool) {
         self.is_idle = is_idle;
     }

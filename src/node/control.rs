@@ -94,7 +94,7 @@ impl Follower {
                     Ok(change) => {
                         state = change.state.clone();
                         if !change.events.is_empty() {
-                            self.mesh.signs().set_idle(false);
+                            self.set_idle(false);
                         }
                         let before = &change.before;
                         self.takeovers.decided(before, &state, &change.events);
@@ -140,7 +140,7 @@ impl Follower {
                 }
                 _ = count.tick() => {
                     self.count(&state);
-                    self.mesh.signs().set_idle(is_idle(&state));
+                    self.set_idle(is_idle(&state));
                     self.hub.forget_old();
                 }
             }
@@ -149,11 +149,17 @@ impl Follower {
 
     /// Everything anew from a state: at the start and after a gap.
     async fn restart(&self, reconciler: &mut Reconciler, state: &Arc<State>) {
-        self.mesh.signs().set_idle(false);
+        self.set_idle(false);
         self.link(state);
         let orders = reconciler.everything(state);
         self.send(orders).await;
         self.hub.restart(state.clone());
+    }
+
+    /// Any event ends an idle time, because only a look at all rooms can show that it goes on.
+    fn set_idle(&self, is_idle: bool) {
+        self.mesh.signs().set_idle(is_idle);
+        self.metrics.region_idle.set(is_idle.into());
     }
 
     fn link(&self, state: &State) {

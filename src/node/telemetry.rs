@@ -231,6 +231,8 @@ pub struct Metrics {
     pub session_discards: Counters,
     /// Changes that waited or were refused because too much is written, by source.
     pub writes_limited: Counters,
+    /// Whether this node rests between its pings, where the other node agrees.
+    pub region_idle: IntGauge,
     /// Whether this node holds its lease.
     pub lease_held: IntGauge,
     /// Times the lease lapsed.
@@ -438,6 +440,10 @@ impl Metrics {
                 "flotilla_writes_limited_total",
                 "Changes of the log that waited (session) or were refused (api, node) because too much is written",
                 &["source"],
+            )?,
+            region_idle: make.gauge(
+                "flotilla_region_idle",
+                "1 while this region has no participants and this node asks to ping rarely",
             )?,
             lease_held: make.gauge(
                 "flotilla_lease_held",

@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use livekit_protocol as proto;
 use serde_json::{Value, json};
 use testkit::client::{Client, Options};
-use testkit::cluster::{Cluster, wait};
+use testkit::cluster::{Cluster, Place, free_tcp, wait};
+use testkit::room_service::agent;
 use testkit::token;
 
 /// With two cores for everything, tests included, a step may be late by this much.
@@ -116,10 +117,19 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     // A node that comes back serves again.
     cluster.node(victim).start()?;
     cluster.wait_until_answers(victim)?;
-    wait(PATIENCE, "the node that came back serves", || {
-        let nodes = cluster.admin(&["nodes"])?;
-        let states = nodes["nodes"].as_array().context("a list")?;
-        Ok(states.iter().all(|node| node["state"] == "serving"))
+    await_all_serving(cluster)
+}
+
+/// The state of each node, in the order of their ids.
+fn states(cluster: &Cluster, at: u64) -> Result<Vec<Value>> {
+    let nodes = cluster.admin_of(at, &["nodes"])?;
+    let nodes = nodes["nodes"].as_array().context("a list")?;
+    Ok(nodes.iter().map(|node| node["state"].clone()).collect())
+}
+
+fn await_all_serving(cluster: &Cluster) -> Result<()> {
+    wait(PATIENCE, "every node serves again", || {
+        Ok(states(cluster, 1)?.iter().all(|state| state == "serving"))
     })
 }
 
@@ -152,16 +162,6 @@ async fn nobody_leaves_when_a_node_dies() -> Result<()> {
     cluster.stop()
 }
 
-/// Sends a signal by its name to a node's process.
-fn signal(cluster: &mut Cluster, node: u64, name: &str) -> Result<()> {
-    let pid = cluster.node(node).pid().context("it runs")?.to_string();
-    let sent = std::process::Command::new("kill")
-        .args([name, &pid])
-        .status()?;
-    ensure!(sent.success(), "kill {name} {pid}");
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_node_is_handed_over_and_comes_back() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
@@ -173,7 +173,7 @@ async fn a_frozen_node_is_handed_over_and_comes_back() -> Result<()> {
     let before = participants(&cluster)?;
 
     let stopped_ms = now_ms();
-    signal(&mut cluster, victim, "-STOP")?;
+    cluster.node(victim).freeze()?;
     wait(PATIENCE, "the frozen node's people have new homes", || {
         Ok(!takeovers(&cluster, &others)?.is_empty())
     })?;
@@ -194,15 +194,46 @@ async fn a_frozen_node_is_handed_over_and_comes_back() -> Result<()> {
         "{after:?}"
     );
 
-    signal(&mut cluster, victim, "-CONT")?;
-    wait(PATIENCE, "the node that woke up serves again", || {
-        let nodes = cluster.admin(&["nodes"])?;
-        let states = nodes["nodes"].as_array().context("a list")?;
-        Ok(states.iter().all(|node| node["state"] == "serving"))
-    })?;
+    cluster.node(victim).thaw()?;
+    await_all_serving(&cluster)?;
     let log = cluster.node(victim).log();
     ensure!(log.contains("the lease has lapsed"), "it fenced itself");
     drop(frozen);
     witness.leave().await;
+    cluster.stop()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_region_finds_a_frozen_node_and_stops_resting_for_a_participant() -> Result<()> {
+    let places = [1, 2, 3].map(|node| Place {
+        address: [127, 0, 0, node].into(),
+        ..Place::here()
+    });
+    let port = free_tcp()?;
+    let mut cluster = Cluster::start_at(&places, &json!({ "prometheus": { "port": port } }))?;
+    let is_idle = |node: u64| -> Result<bool> {
+        let url = format!("http://127.0.0.{node}:{port}/metrics");
+        let text = agent().get(url).call()?.body_mut().read_to_string()?;
+        let gauge = text
+            .lines()
+            .find(|line| line.starts_with("flotilla_region_idle"));
+        Ok(gauge.context("the node has the metric")?.ends_with(" 1"))
+    };
+    let all_idle = || Ok(is_idle(1)? && is_idle(2)? && is_idle(3)?);
+    wait(PATIENCE, "all nodes are idle", all_idle)?;
+
+    cluster.node(3).freeze()?;
+    wait(PATIENCE, "node 3 is lost", || {
+        Ok(states(&cluster, 1)?.last() == Some(&json!("lost")))
+    })?;
+    cluster.node(3).thaw()?;
+    await_all_serving(&cluster)?;
+    wait(PATIENCE, "all nodes are idle again", all_idle)?;
+
+    let client = connect(&mut cluster, 1, "first").await?;
+    ensure!(!is_idle(1)?, "node 1 serves a participant");
+    wait(PATIENCE, "node 2 knows of it", || Ok(!is_idle(2)?))?;
+    client.leave().await;
+    wait(PATIENCE, "an empty room does not count", all_idle)?;
     cluster.stop()
 }
