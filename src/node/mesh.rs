@@ -88,6 +88,8 @@ pub const INBOUND_MAX: usize = 8192;
 pub struct Inbound {
     /// Who sent it.
     pub from: NodeId,
+    /// Which start of that node. The log may not know it yet.
+    pub boot: BootId,
     /// What.
     pub body: Body,
 }

@@ -307,7 +307,7 @@ impl World {
                 };
                 self.datagram(own, other, message);
                 if sequence != 0 && !taken {
-                    self.take_body(id, from, *body);
+                    self.take_body(id, from, boot, *body);
                 }
             }
             Message::Beat { boot, stream, sent } => {
@@ -342,7 +342,7 @@ impl World {
         }
     }
 
-    fn take_body(&mut self, id: u64, from: u64, mut body: Body) {
+    fn take_body(&mut self, id: u64, from: u64, boot: BootId, mut body: Body) {
         let now = self.instant();
         if let Body::Data(data) = &body {
             self.fact(&Fact::TakesData {
@@ -358,6 +358,7 @@ impl World {
         }
         let inbound = Inbound {
             from: NodeId(from),
+            boot,
             body,
         };
         self.process(id).rooms.receive(now, inbound);

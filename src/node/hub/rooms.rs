@@ -583,7 +583,7 @@ impl Rooms {
                 match due {
                     Waiting::Data(data) => self.take_data(now, from, data),
                     Waiting::Wanted(wanted) => self.answer(now, from, wanted),
-                    Waiting::Answered(answered) => self.close_question(from, answered),
+                    Waiting::Answered(boot, answered) => self.close_question(from, boot, answered),
                 }
             }
         }
@@ -811,7 +811,9 @@ impl Rooms {
             }
             Body::Data(data) => self.wait(now, from, Waiting::Data(data)),
             Body::Wanted(wanted) => self.wait(now, from, Waiting::Wanted(wanted)),
-            Body::Answered(answered) => self.wait(now, from, Waiting::Answered(answered)),
+            Body::Answered(answered) => {
+                self.wait(now, from, Waiting::Answered(inbound.boot, answered))
+            }
             Body::Pace(pace) => self.take_pace(now, from, pace),
             Body::Speakers(speakers) => {
                 if let Some(local) = self.rooms.get(&RoomName(speakers.room)) {

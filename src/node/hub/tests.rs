@@ -372,10 +372,7 @@ async fn data_of_a_node_that_is_ahead_waits_for_its_state() {
             None,
             revision,
         ));
-        world.hub.receive(Inbound {
-            from: NodeId(3),
-            body,
-        });
+        world.hub.receive(inbound(3, body));
     };
     let now = world.state.revision.0;
     receive(&world, 1, now);
@@ -425,10 +422,7 @@ async fn what_a_process_has_forgotten_comes_from_others() {
             None,
             world.state.revision,
         ));
-        world.hub.receive(Inbound {
-            from: NodeId(3),
-            body,
-        });
+        world.hub.receive(inbound(3, body));
         if before {
             world.start(3, 33);
         }
@@ -572,6 +566,12 @@ fn data_sent(rooms: &mut Rooms) -> Vec<(NodeId, u32, String)> {
     data.collect()
 }
 
+/// A body from the first start of a node.
+fn inbound(from: u64, body: Body) -> Inbound {
+    let (from, boot) = (NodeId(from), BootId(1));
+    Inbound { from, boot, body }
+}
+
 /// Hands what a node sends to those others that are here, if it is wanted. To whom it went, or would have.
 fn hand_over(
     from: u64,
@@ -586,8 +586,7 @@ fn hand_over(
         }
         nodes.push(out.to);
         if let Some((_, rooms)) = others.iter_mut().find(|(id, _)| NodeId(*id) == out.to) {
-            let (from, body) = (NodeId(from), out.body);
-            rooms.receive(Instant::now(), Inbound { from, body });
+            rooms.receive(Instant::now(), inbound(from, out.body));
         }
     }
     nodes

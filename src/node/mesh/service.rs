@@ -221,7 +221,11 @@ impl Shared {
         }
         self.config.metrics.mesh_received.inc();
         if let Some(body) = frame.body {
-            let inbound = Inbound { from, body };
+            let inbound = Inbound {
+                from,
+                boot: sender.boot,
+                body,
+            };
             if sequence == 0 {
                 if self.config.inbound.try_send(inbound).is_err() {
                     self.config.metrics.mesh_dropped.inc();

@@ -160,22 +160,23 @@ impl Here {
 
     fn step(&mut self, draw: &mut Draw<'_>) {
         let from = NodeId(*draw.pick(&OTHERS));
+        let boot = BootId(from.0);
         match draw.byte() % 12 {
             0 => {
                 if let Ok(request) = LinkRequest::decode(draw.bytes())
                     && let Some(link_request::Message::Frame(Frame { body, .. })) = request.message
                     && let Some(body) = body
                 {
-                    self.rooms.receive(self.now, Inbound { from, body });
+                    self.rooms.receive(self.now, Inbound { from, boot, body });
                 }
             }
             1 => {
                 let body = Body::Wanted(self.wanted(draw));
-                self.rooms.receive(self.now, Inbound { from, body });
+                self.rooms.receive(self.now, Inbound { from, boot, body });
             }
             2..=4 => {
                 let body = Body::Data(self.data(draw));
-                self.rooms.receive(self.now, Inbound { from, body });
+                self.rooms.receive(self.now, Inbound { from, boot, body });
             }
             5 => {
                 let sid = sid(NAMES[draw.number(NAMES.len())]);

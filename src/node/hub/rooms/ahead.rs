@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use flotilla_model::id::BootId;
 use prost::Message as _;
 
 use crate::mesh::proto;
@@ -21,7 +22,7 @@ pub(super) enum Waiting {
     Data(proto::Data),
     Wanted(proto::Wanted),
     /// Needs no revision, but must not overtake the answer that it ends.
-    Answered(proto::Answered),
+    Answered(BootId, proto::Answered),
 }
 
 impl Waiting {
@@ -29,7 +30,7 @@ impl Waiting {
         match self {
             Self::Data(data) => data.revision,
             Self::Wanted(wanted) => wanted.revision,
-            Self::Answered(_) => 0,
+            Self::Answered(..) => 0,
         }
     }
 
@@ -38,7 +39,7 @@ impl Waiting {
         match self {
             Self::Data(data) => data.payload.len(),
             Self::Wanted(wanted) => wanted.encoded_len(),
-            Self::Answered(answered) => answered.encoded_len(),
+            Self::Answered(_, answered) => answered.encoded_len(),
         }
     }
 }

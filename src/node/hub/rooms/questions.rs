@@ -27,13 +27,14 @@ impl LocalSession {
 }
 
 impl Rooms {
-    /// A node has sent all that it keeps for a participant here.
-    pub(super) fn close_question(&mut self, from: NodeId, answered: proto::Answered) {
+    /// A node has sent all that it keeps for a participant here. A question can also reach a later start
+    /// of that node, which keeps nothing. It then stays open until the log knows that start.
+    pub(super) fn close_question(&mut self, from: NodeId, boot: BootId, answered: proto::Answered) {
         let (room, sid) = (RoomName(answered.room), ParticipantSid(answered.sid));
         let local = self.rooms.get_mut(&room);
         if let Some(session) = local.and_then(|local| local.sessions.get_mut(&sid)) {
             session.change_questions(|open| {
-                open.retain(|node, (_, number)| (*node, *number) != (from, answered.question));
+                open.retain(|node, asked| (*node, *asked) != (from, (boot, answered.question)));
             });
         }
     }

@@ -14,6 +14,7 @@ async fn a_node_that_keeps_a_session_no_more_forgets_its_keys() {
             now,
             Inbound {
                 from: NodeId(1),
+                boot: BootId(1),
                 body: Body::Checkpoint(proto::Checkpoint {
                     room: "r".into(),
                     sid: anna.sid.0.clone(),

@@ -35,8 +35,7 @@ async fn a_room_on_one_node_has_a_keeper() {
     assert!(!is_safe.load(Ordering::Relaxed), "until the keeper has it");
     for outgoing in rooms.take_outgoing() {
         assert_eq!((outgoing.to, outgoing.reliable), (keeper, true));
-        let (from, body) = (NodeId(1), outgoing.body);
-        kept.receive(now, Inbound { from, body });
+        kept.receive(now, inbound(1, outgoing.body));
     }
     assert!(is_safe.load(Ordering::Relaxed));
     let held = kept.held(now, &"r".into(), &"PA_anna".into());
@@ -84,8 +83,7 @@ async fn what_was_sent_again_is_kept_for_who_moves_on() {
             Some(&"PA_bert".into()),
             revision,
         );
-        let (from, body) = (NodeId(3), Body::Data(data));
-        rooms.receive(now, Inbound { from, body });
+        rooms.receive(now, inbound(3, Body::Data(data)));
     }
     let boot = world.state.nodes[&NodeId(3)].boot.0 + 100;
     let moves = vec![world.to("cleo", 3)];

@@ -32,6 +32,27 @@ fn answer(from: u64, sender: &mut Rooms, two: &mut Rooms) {
     hand_over(from, sender, &mut [(2, two)], |_| true);
 }
 
+/// The same from a given start of node 1.
+fn answer_of_start(boot: u64, one: &mut Rooms, two: &mut Rooms) {
+    for out in one.take_outgoing() {
+        let mut inbound = inbound(1, out.body);
+        inbound.boot = BootId(boot);
+        two.receive(Instant::now(), inbound);
+    }
+}
+
+#[tokio::test]
+async fn a_new_start_of_a_node_does_not_answer_for_the_start_before() {
+    let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
+    let mut ben = adopt_ben(&mut two);
+    ben_moves(&mut world, Instant::now(), 2, [&mut two, &mut three]);
+    let mut one = world.rooms_at(NodeId(1));
+    ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+    answer(3, &mut three, &mut two);
+    answer_of_start(9, &mut one, &mut two);
+    assert_eq!(got(&mut ben), [Got::Pending(true)]);
+}
+
 #[tokio::test]
 async fn an_answer_ends_behind_its_messages_when_those_wait_for_the_log() {
     let now = Instant::now();
@@ -77,7 +98,7 @@ async fn others_answer_in_the_place_of_a_node_that_is_lost_or_has_restarted() {
         answer(3, &mut three, &mut two);
         assert_eq!(got(&mut ben), [Got::Pending(true)], "an older answer");
         ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
-        answer(1, &mut one, &mut two);
+        answer_of_start(9, &mut one, &mut two);
         answer(3, &mut three, &mut two);
         assert_eq!(got(&mut ben), [Got::Pending(false)], "{restarts}");
     }
