@@ -568,7 +568,7 @@ fn data_sent(rooms: &mut Rooms) -> Vec<(NodeId, u32, String)> {
 
 /// A body from the first start of a node.
 fn inbound(from: u64, body: Body) -> Inbound {
-    let (from, boot) = (NodeId(from), BootId(1));
+    let (from, boot) = (NodeId(from), BootId(from));
     Inbound { from, boot, body }
 }
 

@@ -43,14 +43,16 @@ fn answer_of_start(boot: u64, one: &mut Rooms, two: &mut Rooms) {
 
 #[tokio::test]
 async fn a_new_start_of_a_node_does_not_answer_for_the_start_before() {
-    let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
-    let mut ben = adopt_ben(&mut two);
-    ben_moves(&mut world, Instant::now(), 2, [&mut two, &mut three]);
-    let mut one = world.rooms_at(NodeId(1));
-    ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
-    answer(3, &mut three, &mut two);
-    answer_of_start(9, &mut one, &mut two);
-    assert_eq!(got(&mut ben), [Got::Pending(true)]);
+    for (boot, waits) in [(1, false), (9, true)] {
+        let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
+        let mut ben = adopt_ben(&mut two);
+        ben_moves(&mut world, Instant::now(), 2, [&mut two, &mut three]);
+        let mut one = world.rooms_at(NodeId(1));
+        ask(2, &mut two, &mut [(1, &mut one), (3, &mut three)]);
+        answer(3, &mut three, &mut two);
+        answer_of_start(boot, &mut one, &mut two);
+        assert_eq!(got(&mut ben).last(), Some(&Got::Pending(waits)), "{boot}");
+    }
 }
 
 #[tokio::test]
