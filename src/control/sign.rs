@@ -212,14 +212,6 @@ impl SignBook {
         self.signs.entry(node).or_insert_with(|| Sign::new(now));
     }
 
-    /// As [`SignBook::insert`], for a node of this region. It may still rest on a promise of this node's last start.
-    pub fn insert_with_promise(&mut self, node: NodeId, now: Instant) {
-        self.signs.entry(node).or_insert_with(|| Sign {
-            promised: Some(now + REST),
-            ..Sign::new(now)
-        });
-    }
-
     /// A node is no longer listened to.
     pub fn remove(&mut self, node: NodeId) {
         self.signs.remove(&node);
@@ -246,7 +238,7 @@ impl SignBook {
         self.delays.allowance(now)
     }
 
-    /// Whether every node has answered a ping that is younger than `within`, on a stream that is
+    /// Whether every node's [`Sign::contact`] is younger than `within`, on a stream that is
     /// still open, and this process has run in time lately.
     #[must_use]
     pub fn is_calm(&self, now: Instant, within: Duration) -> bool {
@@ -255,10 +247,10 @@ impl SignBook {
         self.signs.values().all(answers) && self.delays.recent(now).next().is_none()
     }
 
-    /// Whether this node asks for promises and gives them.
+    /// Whether a ping asks for a promise. That saves nothing if beats are far apart (`interval`).
     #[must_use]
-    pub const fn is_idle(&self) -> bool {
-        self.is_idle
+    pub fn wants_rest(&self, interval: Duration) -> bool {
+        self.is_idle && interval < REST / 2
     }
 
     /// Notes what [`is_idle`] finds. A late `false` delays verdicts, but no lease outlasts one.
@@ -275,11 +267,21 @@ impl SignBook {
         })
     }
 
+    /// Counts no silence during the first [`REST`] of each sign. For a node that starts in an idle
+    /// region: other nodes may still rest on promises of its last start.
+    pub fn keep_former_promises(&mut self) {
+        for sign in self.signs.values_mut() {
+            sign.promised = sign.promised.max(Some(sign.since + REST));
+        }
+    }
+
     /// The reply to the ping that was sent at `sent` has a promise of this `length`.
     /// A tenth of it is the margin for clocks that do not run equally fast.
+    /// An ailing node is still pinged, because only a reply says that it has recovered.
     pub fn begin_rest(&mut self, node: NodeId, sent: Instant, length: Duration) {
         if let Some(sign) = self.signs.get_mut(&node)
             && sign.answered == Some(sent)
+            && sign.ailment.is_none()
         {
             sign.rests_until = Some(sent + length.min(REST) * 9 / 10);
         }
@@ -568,6 +570,17 @@ mod tests {
     }
 
     #[test]
+    fn no_rest_begins_with_an_ailing_node_or_between_rare_pings() {
+        let (start, node) = (Instant::now(), NodeId(2));
+        let mut book = resting(start);
+        assert!(book.wants_rest(INTERVAL) && !book.wants_rest(INTERVAL * 10));
+        let next = start + REST;
+        book.answered(node, BootId(7), next, Ailment::Disk, next);
+        book.begin_rest(node, next, REST);
+        assert!(!book.rest(node, next + INTERVAL));
+    }
+
+    #[test]
     fn silence_counts_from_the_end_of_a_promise() {
         let (start, node) = (Instant::now(), NodeId(2));
         let silence = |book: &SignBook| book.silence(&book.signs[&node], start + REST + INTERVAL);
@@ -580,7 +593,8 @@ mod tests {
         assert_eq!(silence(&book), INTERVAL, "the first promise still holds");
 
         let mut next_start = SignBook::default();
-        next_start.insert_with_promise(node, start);
+        next_start.insert(node, start);
+        next_start.keep_former_promises();
         assert_eq!(silence(&next_start), INTERVAL);
     }
 

@@ -171,6 +171,9 @@ impl Follower {
                     .collect()
             });
         self.mesh.set_all_nodes(&nodes, &remote);
+        if is_idle(state) {
+            self.mesh.signs().keep_former_promises();
+        }
     }
 
     async fn send(&self, orders: Vec<ShardOrder>) {

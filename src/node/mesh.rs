@@ -298,11 +298,7 @@ impl Mesh {
             )
             .run(),
         );
-        if is_remote {
-            signs.insert(node);
-        } else {
-            signs.insert_with_promise(node);
-        }
+        signs.insert(node);
         let pulse = pulse::PulseTask {
             own: self.shared.own.clone(),
             node,

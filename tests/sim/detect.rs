@@ -404,7 +404,7 @@ impl World {
         let process = self.process(id);
         process.pulses.retain(|other, _| others.contains(other));
         for other in others {
-            process.book.insert_with_promise(NodeId(*other), now);
+            process.book.insert(NodeId(*other), now);
             process
                 .pulses
                 .entry(*other)

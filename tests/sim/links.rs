@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_control::sign::is_idle;
 use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_node::hub::rooms::Outgoing;
@@ -132,6 +133,9 @@ impl World {
             process.links.entry(*other).or_default();
         }
         self.listen_to(id, &others);
+        if is_idle(state) {
+            self.process(id).book.keep_former_promises();
+        }
     }
 
     /// What rooms want other nodes to have goes out; sessions may have something to do.

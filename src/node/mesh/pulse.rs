@@ -82,6 +82,11 @@ impl Signs {
         lock(&self.book).set_idle(is_idle);
     }
 
+    /// See [`SignBook::keep_former_promises`].
+    pub fn keep_former_promises(&self) {
+        lock(&self.book).keep_former_promises();
+    }
+
     /// See [`SignBook::is_calm`].
     pub(super) fn is_calm(&self, within: Duration) -> bool {
         lock(&self.book).is_calm(Instant::now(), within)
@@ -99,10 +104,6 @@ impl Signs {
 
     pub(super) fn insert(&self, node: NodeId) {
         lock(&self.book).insert(node, Instant::now());
-    }
-
-    pub(super) fn insert_with_promise(&self, node: NodeId) {
-        lock(&self.book).insert_with_promise(node, Instant::now());
     }
 
     pub(super) fn remove(&self, node: NodeId) {
@@ -346,7 +347,7 @@ impl PulseTask {
         let may_skip = |sign: &Sign| sign.may_skip_ping(interval, now);
         (has_turn || !book.of(self.node).is_some_and(may_skip)).then(|| PulseRequest {
             has_turn,
-            is_idle: book.is_idle(),
+            is_idle: book.wants_rest(interval),
             ..self.ping(started)
         })
     }

@@ -397,10 +397,7 @@ async fn a_port_that_takes_connections_but_never_answers_is_silent_not_gone() {
     let side = Side::new(2).await;
     side.mesh.set_nodes(&BTreeMap::from([(NodeId(3), address)]));
     let bound = Duration::from_millis(100);
-    let find = side
-        .mesh
-        .signs()
-        .find(NodeId(3), BootId(300), bound, REST + BOUND);
+    let find = side.mesh.signs().find(NodeId(3), BootId(300), bound, BOUND);
     assert_eq!(find.await, Finding::Silent);
     assert!(
         !side
