@@ -9,7 +9,7 @@
 //! pings were *sent* that they answered, and it is shorter than the silence for which a majority of
 //! them may condemn this node: where both majorities meet, the lease has run out before the verdict.
 //! In an idle region, promises stand in for most pings ([`crate::sign`]).
-//! It ends by this node's own monotonic clock, so that a process that was stopped finds it over when
+//! The lease ends by this node's own monotonic clock, so that a process that was stopped finds it over when
 //! it wakes up, before it sends anything. A lapsed lease comes back only after a linearizable read:
 //! then this node knows what was decided meanwhile.
 //!

@@ -1,6 +1,7 @@
 //! SIGKILL of a node that serves somebody: the log has a verdict and a new home for everybody it
 //! served, nobody leaves, and changes go on. Once with a follower, once with the leader.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
@@ -92,15 +93,8 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
             "{identity} moved for nothing"
         );
     }
-    let nodes = cluster.admin(&["nodes"])?;
-    let states = nodes["nodes"].as_array().context("a list")?;
-    let state = |id: u64| {
-        states
-            .iter()
-            .find(|node| node["id"] == id)
-            .map(|node| &node["state"])
-    };
-    ensure!(state(victim) == Some(&json!("lost")), "{nodes}");
+    let states = states(cluster, others[0])?;
+    ensure!(states.get(&victim) == Some(&json!("lost")), "{states:?}");
 
     // Nobody was told that anybody left.
     while let Ok(message) = told.try_recv() {
@@ -120,16 +114,17 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     await_all_serving(cluster)
 }
 
-/// The state of each node, in the order of their ids.
-fn states(cluster: &Cluster, at: u64) -> Result<Vec<Value>> {
+/// The state of each node by its id, as node `at` shows it.
+fn states(cluster: &Cluster, at: u64) -> Result<BTreeMap<u64, Value>> {
     let nodes = cluster.admin_of(at, &["nodes"])?;
     let nodes = nodes["nodes"].as_array().context("a list")?;
-    Ok(nodes.iter().map(|node| node["state"].clone()).collect())
+    let state = |node: &Value| Ok((node["id"].as_u64().context("an id")?, node["state"].clone()));
+    nodes.iter().map(state).collect()
 }
 
 fn await_all_serving(cluster: &Cluster) -> Result<()> {
     wait(PATIENCE, "every node serves again", || {
-        Ok(states(cluster, 1)?.iter().all(|state| state == "serving"))
+        Ok(states(cluster, 1)?.values().all(|state| state == "serving"))
     })
 }
 
@@ -224,7 +219,7 @@ async fn an_idle_region_finds_a_frozen_node_and_stops_resting_for_a_participant(
 
     cluster.node(3).freeze()?;
     wait(PATIENCE, "node 3 is lost", || {
-        Ok(states(&cluster, 1)?.last() == Some(&json!("lost")))
+        Ok(states(&cluster, 1)?.get(&3) == Some(&json!("lost")))
     })?;
     cluster.node(3).thaw()?;
     await_all_serving(&cluster)?;

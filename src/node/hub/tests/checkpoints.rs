@@ -12,10 +12,9 @@ async fn a_node_that_keeps_a_session_no_more_forgets_its_keys() {
     for (id, rooms) in (1..).map(NodeId).zip(&mut rooms) {
         rooms.receive(
             now,
-            Inbound {
-                from: NodeId(1),
-                boot: BootId(1),
-                body: Body::Checkpoint(proto::Checkpoint {
+            inbound(
+                1,
+                Body::Checkpoint(proto::Checkpoint {
                     room: "r".into(),
                     sid: anna.sid.0.clone(),
                     epoch: anna.epoch.0,
@@ -23,7 +22,7 @@ async fn a_node_that_keeps_a_session_no_more_forgets_its_keys() {
                     publisher: Bytes::from_static(b"keys"),
                     ..proto::Checkpoint::default()
                 }),
-            },
+            ),
         );
         // Former keepers are asked as well while a session is taken over.
         for (seconds, is_held) in [(0, true), (9, true), (10, id == NodeId(1) || id == keeper)] {
