@@ -99,7 +99,7 @@ compatibility: setup build ## runs the tests of features, and writes docs/compat
 	tests/compatibility/generate.py $(TARGET)/debug/flotilla artifacts/compatibility.log
 
 kills: setup build ## kills an agent's worker, that worker's node, and the sender of webhooks (ROUNDS=50 each)
-	KILL_ROUNDS=$(or $(ROUNDS),50) $(PYTEST) -s -k is_killed tests/interop/python/test_{agents,webhooks}.py
+	KILL_ROUNDS=$(or $(ROUNDS),50) $(PYTEST) -s --deadline 0 -k is_killed tests/interop/python/test_{agents,webhooks}.py
 
 rolling-upgrade: setup build ## a cluster goes from the version before (OLD=commit) to this one and back during a call with ten clients, then gains a region, root needed
 	tests/previous.sh $(TARGET)/previous $(OLD)

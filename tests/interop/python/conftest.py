@@ -1,5 +1,6 @@
 """Fixtures: one three-node cluster for the whole run, a fresh room name for each test."""
 
+import gc
 import itertools
 import os
 import sys
@@ -10,7 +11,21 @@ sys.path.insert(0, os.path.dirname(__file__))
 
 from cluster import Cluster  # noqa: E402
 
+pytest_plugins = ["deadline"]
+
 _rooms = itertools.count(1)
+
+
+def pytest_collection_finish():
+    gc.collect()
+    gc.freeze()
+    gc.disable()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_logfinish():
+    """Garbage is collected only here: the Python SDK 1.3.0 hung when its own threads ran the collector."""
+    gc.collect()
 
 
 @pytest.fixture(scope="session")

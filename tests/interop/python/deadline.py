@@ -1,0 +1,44 @@
+"""A pytest plugin that ends the run when one test takes too long, and says where each thread stands.
+
+The SDK's calls have no deadlines. A process that hangs in the SDK cannot run later tests either.
+"""
+
+import contextlib
+import faulthandler
+import os
+import threading
+
+import psutil
+import pytest
+
+STDERR = pytest.StashKey[int]()
+
+
+def pytest_addoption(parser):
+    parser.addoption("--deadline", type=float, default=1200, help="seconds for a test and its fixtures; 0 for no limit")
+
+
+def pytest_configure(config):
+    # During a test, pytest's capture holds the real one.
+    config.stash[STDERR] = os.dup(2)
+
+
+def give_up(test, seconds, stderr):
+    os.write(stderr, f"\n{test} FAILED: no end within {seconds:g} s\n".encode())
+    faulthandler.dump_traceback(stderr)
+    # No fixture will stop its nodes and browsers.
+    for child in psutil.Process().children(recursive=True):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            child.kill()
+    os._exit(pytest.ExitCode.TESTS_FAILED)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    seconds = item.config.getoption("deadline")
+    timer = threading.Timer(seconds or None, give_up, (item.nodeid, seconds, item.config.stash[STDERR]))
+    timer.start()
+    try:
+        return (yield)
+    finally:
+        timer.cancel()

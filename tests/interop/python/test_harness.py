@@ -1,0 +1,48 @@
+"""The guards that keep one test from holding up the whole run."""
+
+import gc
+import pathlib
+import subprocess
+import sys
+import weakref
+
+import psutil
+import pytest
+from cluster import Cluster
+
+ENDLESS = """
+import pathlib, subprocess, time
+
+def test_endless():
+    child = subprocess.Popen(["sleep", "60"])
+    pathlib.Path(__file__).with_name("child").write_text(str(child.pid))
+    time.sleep(60)
+"""
+
+
+def has_ended(pid):
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_a_test_without_an_end_is_named_and_its_processes_are_stopped(tmp_path):
+    (tmp_path / "test_endless.py").write_text(ENDLESS)
+    command = [sys.executable, "-m", "pytest", "-p", "deadline", "-p", "no:cacheprovider", "--deadline=2", tmp_path]
+    done = subprocess.run(command, cwd=pathlib.Path(__file__).parent, capture_output=True, text=True, check=False)
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED
+    assert "test_endless FAILED: no end within 2 s" in done.stderr
+    assert "line 7 in test_endless" in done.stderr
+    Cluster.wait(lambda: has_ended(int((tmp_path / "child").read_text())), 10, "the test's process has ended")
+
+
+def test_no_garbage_is_collected_during_a_test():
+    def cycle():
+        pass
+
+    cycle.itself = cycle
+    alive = weakref.ref(cycle)
+    del cycle
+    _enough_for_a_collection = [[] for _ in range(100 * gc.get_threshold()[0])]
+    assert alive()
