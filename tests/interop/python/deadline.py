@@ -1,4 +1,4 @@
-"""A pytest plugin that ends the run when one test takes too long, and says where each thread stands.
+"""A pytest plugin that ends the run when one test takes too long, and prints each thread's stack.
 
 The SDK's calls have no deadlines. A process that hangs in the SDK cannot run later tests either.
 """
@@ -19,14 +19,14 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    # During a test, pytest's capture holds the real one.
+    # pytest redirects stderr during a test, so the plugin keeps a copy.
     config.stash[STDERR] = os.dup(2)
 
 
 def give_up(test, seconds, stderr):
     os.write(stderr, f"\n{test} FAILED: no end within {seconds:g} s\n".encode())
     faulthandler.dump_traceback(stderr)
-    # No fixture will stop its nodes and browsers.
+    # The exit skips the teardown of fixtures, which would stop nodes and browsers.
     for child in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
             child.kill()

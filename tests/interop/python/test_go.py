@@ -19,7 +19,7 @@ def program():
     # These settings shorten the first build: no inlining, no debug data, fewer garbage collections.
     environment = dict(os.environ, CGO_ENABLED="0", GOGC="400")
     quick = ["-gcflags=all=-l -dwarf=false", "-ldflags=-s -w"]
-    subprocess.run(["go", "test", "-c", *quick, "-o", target, "."], cwd=GO, env=environment, check=True)
+    subprocess.run(["go", "test", "-c", *quick, "-o", target, "."], cwd=GO, env=environment, timeout=1200, check=True)
     return target
 
 
