@@ -25,6 +25,7 @@ pub mod memory;
 pub mod mesh;
 pub mod moving;
 pub mod peers;
+mod priority;
 pub mod receipt;
 pub mod regions;
 pub mod run;

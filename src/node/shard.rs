@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
 use crate::peers::{self, SessionKey};
+use crate::priority;
 use crate::session::inbox::{Inbox, Message, Standing};
 use crate::telemetry::Metrics;
 use crate::udp::{Socket, Waker};
@@ -34,7 +35,6 @@ use crate::udp::{Socket, Waker};
 pub mod connection;
 mod connections;
 mod lapsed;
-mod priority;
 mod reports;
 
 use connection::Connection;

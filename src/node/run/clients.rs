@@ -9,8 +9,10 @@ use anyhow::Context as _;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 
-/// How much these threads stand back where processors are scarce (`nice`): consensus and media go
-/// first.
+use crate::priority::{niceness, set_niceness};
+
+/// Steps of niceness by which these threads stand behind the node's other threads, and behind
+/// processes of normal priority. Where processors are scarce, consensus and media go first.
 const STAND_BACK: i32 = 3;
 
 /// A runtime for HTTP, sessions and the data that other nodes send to them. It ends when this is
@@ -19,10 +21,11 @@ pub(super) struct ClientRuntime(Option<Runtime>);
 
 impl ClientRuntime {
     pub(super) fn start() -> anyhow::Result<Self> {
+        let behind = niceness().max(0) + STAND_BACK;
         let runtime = Builder::new_multi_thread()
             .enable_all()
             .thread_name("clients")
-            .on_thread_start(stand_back)
+            .on_thread_start(move || set_niceness(behind))
             .build();
         let runtime = runtime.context("starting the threads for clients")?;
         Ok(Self(Some(runtime)))
@@ -52,15 +55,6 @@ impl Drop for ClientRuntime {
     }
 }
 
-/// Lowers the priority of the calling thread. Where that fails, the thread works as any other.
-#[expect(unsafe_code, reason = "priorities are not in the standard library")]
-fn stand_back() {
-    // SAFETY: the call takes numbers only. On Linux, 0 means the calling thread.
-    unsafe {
-        libc::setpriority(libc::PRIO_PROCESS, 0, STAND_BACK);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -68,6 +62,17 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[tokio::test]
+    async fn clients_stand_behind_a_node_that_starts_with_a_low_priority() {
+        let started = std::thread::spawn(|| {
+            set_niceness(16);
+            ClientRuntime::start()
+        });
+        let clients = started.join().expect("no panic").expect("threads");
+        let seen = clients.handle().spawn(async { niceness() });
+        assert_eq!(seen.await.expect("it ran"), 19);
+    }
 
     #[tokio::test]
     async fn clients_that_fill_their_threads_leave_the_others_free() {

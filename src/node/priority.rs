@@ -1,4 +1,4 @@
-//! Media threads run before the others, as far as the system allows.
+//! Priorities of threads. Media threads run before the others, as far as the system allows.
 //!
 //! A packet takes microseconds to forward, but a thread that wakes for it waits until the threads that
 //! run have used up their turns. With a client that floods the node, that was up to 100 ms.
@@ -12,13 +12,28 @@ const NICER: i32 = 5;
 #[cfg(target_os = "linux")]
 const TURN_NS: u64 = 100_000;
 
+/// The niceness of the calling thread.
+#[expect(unsafe_code, reason = "priorities are not in the standard library")]
+pub(crate) fn niceness() -> i32 {
+    // SAFETY: the call takes numbers only. On Linux, 0 means the calling thread.
+    unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) }
+}
+
+/// Sets the niceness of the calling thread. Where that fails, the thread works as any other.
+#[expect(unsafe_code, reason = "priorities are not in the standard library")]
+pub(crate) fn set_niceness(niceness: i32) {
+    // SAFETY: the call takes numbers only. On Linux, 0 means the calling thread.
+    unsafe {
+        libc::setpriority(libc::PRIO_PROCESS, 0, niceness);
+    }
+}
+
 /// Puts the calling thread before the others. A lower niceness needs root, `CAP_SYS_NICE` or
 /// `LimitNICE`; a short turn needs nothing.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "the standard library has no call for it")]
-pub(super) fn put_first() {
-    // SAFETY: takes plain numbers; 0 is the calling thread.
-    let niceness = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
+pub(crate) fn put_first() {
+    let niceness = niceness();
     let set = |sched_nice: i32| {
         let wanted = libc::sched_attr {
             size: size_of::<libc::sched_attr>() as u32,
@@ -39,17 +54,11 @@ pub(super) fn put_first() {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn put_first() {}
+pub(crate) fn put_first() {}
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
-
-    #[expect(unsafe_code, reason = "the standard library has no call for it")]
-    fn niceness() -> i32 {
-        // SAFETY: takes plain numbers; 0 is the calling thread.
-        unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) }
-    }
 
     #[test]
     fn only_the_calling_thread_goes_first() {
