@@ -17,6 +17,9 @@ use crate::Verdict;
 /// Nodes of the cluster.
 pub(crate) const NODES: u64 = 3;
 
+/// Steps of niceness by which a run with SDKs goes before other processes, which it does not measure.
+pub(crate) const AHEAD: i8 = 5;
+
 /// The names of a lab's namespaces; made of a number so that both processes know them.
 #[derive(Clone, Copy)]
 pub(crate) struct Names(pub(crate) u32);
@@ -175,8 +178,7 @@ impl Lab {
 
 /// Makes a lab and runs this program again, with the same arguments and `--lab`, in the bridge's namespace.
 pub(crate) async fn play_in(clients: usize) -> Result<Verdict> {
-    // Above whatever else runs on the machine, which is not what is measured.
-    Lab::new(clients)?.play("-5", &[], &[]).await
+    Lab::new(clients)?.play(-AHEAD, &[], &[]).await
 }
 
 /// The same with namespaces that nothing joins, and below whatever else runs on the machine.
@@ -190,7 +192,7 @@ pub(crate) async fn play_bare_with(
     more: &[String],
     environment: &[(&str, String)],
 ) -> Result<Verdict> {
-    Lab::bare(nodes)?.play("10", more, environment).await
+    Lab::bare(nodes)?.play(10, more, environment).await
 }
 
 /// As [`play_in`], with namespaces for nodes and clients that an emulator will join.
@@ -199,7 +201,7 @@ pub(crate) async fn play_apart(nodes: u64, clients: usize) -> Result<Verdict> {
     for index in 0..clients {
         lab.add(&lab.names.client(index))?;
     }
-    lab.play("-5", &[], &[]).await
+    lab.play(-AHEAD, &[], &[]).await
 }
 
 /// The same in one namespace, in which every address of 10.79.0.0/16 is local: many clients on one machine.
@@ -208,18 +210,21 @@ pub(crate) async fn play_local() -> Result<Verdict> {
     let switch = lab.names.switch();
     let net = "10.79.0.0/16";
     ip(&["-n", &switch, "route", "add", "local", net, "dev", "lo"])?;
-    lab.play("-15", &[], &[]).await
+    // Without this a capture shows only the first datagram of each batch that a node sends.
+    ip(&["-n", &switch, "link", "set", "lo", "gso_max_segs", "1"])?;
+    lab.play(-15, &[], &[]).await
 }
 
 impl Lab {
     async fn play(
         self,
-        niceness: &str,
+        niceness: i8,
         more: &[String],
         environment: &[(&str, String)],
     ) -> Result<Verdict> {
         let mut child = tokio::process::Command::new("nice")
-            .args(["-n", niceness, "ip", "netns", "exec", &self.names.switch()])
+            .args(["-n", &niceness.to_string()])
+            .args(["ip", "netns", "exec", &self.names.switch()])
             .arg(std::env::current_exe().context("where is this program?")?)
             .args(std::env::args_os().skip(1))
             .args(["--lab", &self.names.0.to_string()])

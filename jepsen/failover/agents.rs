@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
 use crate::clock::{Ms, now_ms};
-use crate::lab::Names;
+use crate::lab::{AHEAD, Names};
 
 /// Which SDK a client is built on.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, ValueEnum)]
@@ -158,8 +158,10 @@ impl Agent {
             .join("hosts")
             .exists()
             .then_some([Path::new(wrapper), folder]);
-        let mut child = Command::new("ip")
-            .args(["netns", "exec", &names.client(index)])
+        // Chromium sets a page's main thread to niceness 0. Client threads with a lower one would starve it.
+        let mut child = Command::new("nice")
+            .args(["-n", &AHEAD.to_string()])
+            .args(["ip", "netns", "exec", &names.client(index)])
             .args(wrapper.into_iter().flatten())
             .arg(program)
             .arg(script)

@@ -43,8 +43,8 @@ const browser = await launch([
 ]);
 const page = await browser.newPage();
 page.on('pageerror', (error) => say({ kind: 'event', at: now(), name: 'page_error', text: String(error) }));
-await page.exposeFunction('report', (line) => {
-  say({ ...line, at: Array.isArray(line.at) ? line.at.map(translate) : translate(line.at) });
+await page.exposeFunction('report', (lines) => {
+  for (const line of lines) say({ ...line, at: Array.isArray(line.at) ? line.at.map(translate) : translate(line.at) });
 });
 
 /** The shortest of a few round trips tells the page's clock best. */

@@ -43,7 +43,7 @@ export class Code {
 
   #window(samples) {
     let energy = 0;
-    for (const sample of samples) energy += sample * sample;
+    for (let n = 0; n < WINDOW; n += 1) energy += samples[n] * samples[n];
     if (Math.sqrt(energy / WINDOW) < LOUD) {
       this.#last = null;
       return false;
@@ -51,8 +51,13 @@ export class Code {
     let [best, tone] = [-1, 0];
     table.forEach((coefficient, index) => {
       // Goertzel's filter: the power at one frequency.
-      let [one, two] = [0, 0];
-      for (const sample of samples) [one, two] = [sample + coefficient * one - two, one];
+      let one = 0;
+      let two = 0;
+      for (let n = 0; n < WINDOW; n += 1) {
+        const next = samples[n] + coefficient * one - two;
+        two = one;
+        one = next;
+      }
       const power = one * one + two * two - coefficient * one * two;
       if (power > best) [best, tone] = [power, index];
     });

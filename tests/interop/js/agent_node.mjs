@@ -56,7 +56,7 @@ async function listen(track, sender) {
   const options = { sampleRate: RATE, numChannels: 1, frameSizeMs: 100 };
   for await (const frame of frames(`audio ${sender}`, new AudioStream(track, options))) {
     const at = now();
-    const samples = Float32Array.from(frame.data, (sample) => sample / 32768);
+    const samples = new Float32Array(frame.data).map((sample) => sample / 32768);
     reporter.stamps('audio', sender, code.moves(samples, at));
   }
 }

@@ -4,10 +4,12 @@ import { Room, RoomEvent, Track, version } from './livekit-client.esm.mjs';
 
 import { Code, FPS, HEIGHT, RATE, Reporter, WIDTH, cycle, drawCounter, numberMessages, readCounter } from './agent_code.mjs';
 
-const reporter = new Reporter(
-  (line) => window.report(line),
-  () => performance.now(),
-);
+/** Lines of one task leave the page together, because each call costs two round trips to the driver. */
+const lines = [];
+function say(line) {
+  if (lines.push(line) === 1) queueMicrotask(() => window.report(lines.splice(0)));
+}
+const reporter = new Reporter(say, () => performance.now());
 const counter = { next: 0 };
 const events = {
   participant_connected: RoomEvent.ParticipantConnected,
