@@ -28,12 +28,10 @@ help: ## this list
 demo: program ## three local nodes and a page to make a call in; REGIONS=3: three regions
 	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
 
-# The SDK tests leave a third of the processor time. A command in BESIDE runs in that time.
-# It may hold Cargo's lock, so `interop` skips its `build`.
+# The first three steps leave processor time unused. A command in BESIDE runs in that time.
+# It may hold Cargo's lock, so these steps skip their `build`.
 test: setup build ## installs what is needed, then runs every test
-	cargo test --workspace --no-fail-fast
-	$(MAKE) powercut CUTS=20
-	$(if $(BESIDE),tests/beside.sh '$(BESIDE)' )$(MAKE) --old-file=build interop
+	$(if $(BESIDE),tests/beside.sh '$(BESIDE)' )$(MAKE) --old-file=build unit powercut interop CUTS=20
 	$(MAKE) failover-smoke
 	$(MAKE) regions-smoke
 	$(MAKE) chaos-smoke
@@ -80,7 +78,7 @@ failover: setup build ## what clients see when nodes die, freeze, are cut off or
 failover-smoke: setup build ## a follower killed, a link cut, a node drained, three times each, during calls between three SDKs, root needed
 	mkdir -p artifacts
 	$(TARGET)/debug/chaos failover --rounds 3 --faults kill-follower,cut-link,drain --quiet 5 \
-		--python 2 --node 2 --chromium 1 --hears 2 --json artifacts/failover-smoke.json $(FAILOVER_ARGS)
+		--python 2 --node 2 --chromium 1 --hears 2 --pause 200 --json artifacts/failover-smoke.json $(FAILOVER_ARGS)
 
 failover-paths: setup build ## a node is killed under clients on UDP, TCP and TURN over TLS (ROUNDS=20 each), root needed
 	$(KILLS) --python 2 --node 2 --chromium 1 --json artifacts/failover-udp.json
