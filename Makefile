@@ -143,7 +143,7 @@ bench: setup page ## commits beside etcd, packets beside LiveKit's server and an
 	$(TARGET)/release/bench-commits $(if $(QUICK),--writers 64 --rounds 1 --seconds 3) \
 		$(if $(AGAINST),$(addprefix --against ,$(wildcard $(dir $(AGAINST))bench-commits)))
 	$(TARGET)/release/bench-forward --livekit $(TARGET)/livekit/server $(if $(AGAINST),--against $(AGAINST)) \
-		$(if $(QUICK),--turns 6 --scenes video:250 --scenes audio:500) $(BENCH_ARGS)
+		$(if $(QUICK),--turns 6 --scenes video:250 --scenes audio:500 --livekit-video-only) $(BENCH_ARGS)
 	$(TARGET)/release/chaos region-latency $(if $(QUICK),--seconds 5)
 	$(if $(QUICK),,tests/bench/builds.sh)
 	$(if $(OLD),tests/bench/builds.sh $(OLD))

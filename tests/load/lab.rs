@@ -88,7 +88,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let mut table = Table::default();
     println!("{}", Figure::HEAD);
     for scene in &arguments.scenes {
-        let kinds = kinds(arguments, scene.access(), folder.path())?;
+        let mut kinds = kinds(arguments, scene.access(), folder.path())?;
+        if arguments.livekit_video_only && matches!(scene, Scene::Audio(_)) {
+            kinds.retain(|kind| kind.name != LIVEKIT);
+        }
         measure(arguments, &kinds, *scene, &mut table)?;
     }
     let kinds = kinds(arguments, Access::Udp, folder.path())?;
