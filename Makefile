@@ -2,6 +2,8 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
+# Steps run in their order under `make -j` too, because tests with real clients need the processors.
+.NOTPARALLEL:
 
 VENV := tests/interop/.venv
 PYTEST := $(VENV)/bin/python -m pytest -ra -p no:cacheprovider
@@ -28,8 +30,8 @@ help: ## this list
 demo: program ## three local nodes and a page to make a call in; REGIONS=3: three regions
 	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
 
-# The first three steps leave processor time unused. A command in BESIDE runs in that time.
-# It may hold Cargo's lock, so these steps skip their `build`.
+# `unit`, `powercut` and `interop` leave processor time unused. A command in BESIDE runs in that time.
+# That command may hold Cargo's lock, so these steps skip their `build`.
 test: setup build ## installs what is needed, then runs every test
 	$(if $(BESIDE),tests/beside.sh '$(BESIDE)' )$(MAKE) --old-file=build unit powercut interop CUTS=20
 	$(MAKE) failover-smoke

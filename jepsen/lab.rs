@@ -17,7 +17,7 @@ use crate::Verdict;
 /// Nodes of the cluster.
 pub(crate) const NODES: u64 = 3;
 
-/// Steps of niceness by which a run with SDKs goes before other processes, which it does not measure.
+/// Steps of niceness by which the nodes go before the SDK clients and other processes.
 pub(crate) const AHEAD: i8 = 5;
 
 /// The names of a lab's namespaces; made of a number so that both processes know them.

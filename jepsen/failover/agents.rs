@@ -158,7 +158,7 @@ impl Agent {
             .join("hosts")
             .exists()
             .then_some([Path::new(wrapper), folder]);
-        // Chromium sets a page's main thread to niceness 0. Client threads with a lower one would starve it.
+        // Clients go back to niceness 0. Chromium sets a page's main thread to 0, and threads ahead would starve it.
         let mut child = Command::new("nice")
             .args(["-n", &AHEAD.to_string()])
             .args(["ip", "netns", "exec", &names.client(index)])

@@ -71,7 +71,7 @@ struct Arguments {
     /// JSON merged into that server's configuration; `null` takes a key out.
     #[arg(long, default_value = "")]
     livekit_config: String,
-    /// Leaves that server out of audio scenes, which shortens the run.
+    /// Leaves the LiveKit server out of audio scenes, which shortens the run.
     #[arg(long)]
     livekit_video_only: bool,
     /// Used by the program itself: run the clients in this process.
