@@ -159,8 +159,7 @@ impl Lab {
         ])?;
         ip(&["-n", &switch, "link", "set", port, "master", "sw"])?;
         ip(&["-n", &switch, "link", "set", port, "up"])?;
-        // One packet per datagram on the wire, so that a capture shows each as the receiver gets it.
-        ip(&["-n", name, "link", "set", "eth0", "gso_max_segs", "1"])?;
+        split_batches(name, "eth0")?;
         ip(&[
             "-n",
             name,
@@ -210,8 +209,7 @@ pub(crate) async fn play_local() -> Result<Verdict> {
     let switch = lab.names.switch();
     let net = "10.79.0.0/16";
     ip(&["-n", &switch, "route", "add", "local", net, "dev", "lo"])?;
-    // Without this a capture shows only the first datagram of each batch that a node sends.
-    ip(&["-n", &switch, "link", "set", "lo", "gso_max_segs", "1"])?;
+    split_batches(&switch, "lo")?;
     lab.play(-15, &[], &[]).await
 }
 
@@ -342,6 +340,11 @@ pub(crate) fn load(switch: &str, rules: &str) -> Result<()> {
         String::from_utf8_lossy(&done.stderr)
     );
     Ok(())
+}
+
+/// Makes a device send each datagram as one packet. Otherwise a capture shows a batch as one datagram.
+fn split_batches(namespace: &str, device: &str) -> Result<()> {
+    ip(&["-n", namespace, "link", "set", device, "gso_max_segs", "1"])
 }
 
 fn ip(arguments: &[&str]) -> Result<()> {
