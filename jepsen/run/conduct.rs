@@ -153,7 +153,9 @@ pub(crate) fn conduct(
     let mut streams = seen.probes.iter().flat_map(|probe| &probe.data);
     let has_losses = streams.any(data::has_losses);
     if is_silent || has_losses || opinions.iter().any(|one| one.count > 0) {
-        world.keep_logs(&folder.join("logs"))?;
+        let logs = folder.join("logs");
+        world.keep_logs(&logs)?;
+        std::fs::write(logs.join("datagrams.txt"), &seen.datagrams)?;
     }
     if let Err(failure) = world.stop() {
         say(&format!("stopping: {failure:#}"));

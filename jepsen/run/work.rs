@@ -1,6 +1,7 @@
 //! Everything that goes on in the cluster during a run, started and ended together.
 
 use std::collections::BTreeSet;
+use std::fmt::Write as _;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -24,7 +25,6 @@ use crate::check::sets::{self, Scan};
 use crate::check::{Opinion, data};
 use crate::history::{History, Operation};
 use crate::nemesis::Class;
-use crate::wire::packet::Datagram;
 use crate::wire::proof::{Findings, Proof};
 use crate::workers::registers::{self, Registers};
 use crate::workers::stream::{self, Probed, Progress, Setting};
@@ -54,7 +54,7 @@ pub(crate) struct Work {
     probes: Vec<stream::Probe>,
     progress: Vec<Arc<Progress>>,
     watchers: Vec<watch::Watcher>,
-    wire: JoinHandle<Findings>,
+    wire: JoinHandle<(Findings, String)>,
     before: Vec<Holding>,
 }
 
@@ -69,6 +69,8 @@ pub(crate) struct Seen {
     served: Vec<Served>,
     heard: Vec<LastHeard>,
     wire: Findings,
+    /// A line for each datagram that the judge `wire` saw.
+    pub(crate) datagrams: String,
     untapped: u64,
     before: Vec<Holding>,
     after: Vec<Holding>,
@@ -90,9 +92,12 @@ impl Work {
             .name("wire".to_owned())
             .spawn(move || {
                 let mut proof = Proof::new(|address| address.octets()[3] < 100);
-                tap.into_iter()
-                    .for_each(|datagram: Datagram| proof.take(&datagram));
-                proof.findings()
+                let mut lines = String::new();
+                for datagram in tap {
+                    proof.take(&datagram);
+                    let _ = writeln!(lines, "{datagram}");
+                }
+                (proof.findings(), lines)
             })?;
         let registers = Arc::new(Registers::new(&format!("r{seed}")));
         let watchers: Result<Vec<_>> = world
@@ -198,7 +203,7 @@ impl Work {
             served.extend(homes);
         }
         world.control.untap();
-        let wire = self
+        let (wire, datagrams) = self
             .wire
             .join()
             .map_err(|_| anyhow!("the wire's judge panicked"))?;
@@ -211,6 +216,7 @@ impl Work {
             served,
             heard,
             wire,
+            datagrams,
             untapped: world.control.stats().untapped,
             before: self.before,
             after,

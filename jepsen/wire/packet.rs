@@ -1,6 +1,7 @@
 //! What a datagram between a node and a client is, as far as it can be told without keys:
 //! STUN (RFC 8489), DTLS records (RFC 6347), SRTP and SRTCP (RFC 3711, 7714), told apart as in RFC 7983.
 
+use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddrV4;
 
@@ -20,6 +21,15 @@ pub(crate) struct Datagram {
     pub(crate) length: usize,
     /// Those that were kept.
     pub(crate) payload: Vec<u8>,
+}
+
+impl fmt::Display for Datagram {
+    /// Time, source, last byte of the sender's interface, destination and meaning.
+    fn fmt(&self, line: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { at, from, to, .. } = self;
+        let (interface, meaning) = (self.hardware.0[5], self.meaning());
+        write!(line, "{at:.3} {from} ({interface}) -> {to} {meaning:?}")
+    }
 }
 
 /// A binding request of a client.

@@ -376,3 +376,64 @@ fn who_passes_on_a_clients_checks_does_not_have_the_client_back() {
     wire.extend(media(2, 5000, 9, 60..62));
     assert_eq!(run(wire).older_after_newer, 2);
 }
+
+/// Node 2 lends its path to node 1, which is the home. Node 1 has not sent stream 7 on its own interface.
+fn lent_by_node_2() -> Vec<Datagram> {
+    [
+        connect(2, 5000, "a:x", Some(1)),
+        media(2, 5000, 7, 0..100),
+        media(2, 5000, 8, 0..100),
+        media(2, 5000, 7, 8300..8350),
+        connect(1, 5000, "b:y", None),
+        media(1, 5000, 8, 8300..8350),
+    ]
+    .concat()
+}
+
+#[test]
+fn a_home_that_claims_its_session_again_may_begin_on_a_lent_path() {
+    let mut wire = [
+        lent_by_node_2(),
+        media(2, 5000, 7, 16_600..16_620),
+        media(1, 5000, 7, 16_622..16_700),
+        // The lent path is slower.
+        media(2, 5000, 7, 16_620..16_622),
+    ]
+    .concat();
+    let found = run(wire.clone());
+    assert!(found.hold(), "{found:?}");
+    // The lender may not send packets of its own.
+    let own = media(2, 5000, 8, 100..102);
+    assert_eq!(run([wire.clone(), own].concat()).older_after_newer, 2);
+    // Node 1 is a home like any other: it may not send after the next one.
+    wire.extend(connect(3, 5000, "c:z", None));
+    wire.extend(media(3, 5000, 7, 25_000..25_010));
+    wire.extend(media(1, 5000, 7, 16_700..16_703));
+    assert_eq!(run(wire).older_after_newer, 3);
+}
+
+#[test]
+fn a_home_that_claims_its_session_again_may_begin_with_a_record_on_a_lent_path() {
+    let record = |node: u8, number: u64| {
+        let mut bytes = vec![23, 0xfe, 0xfd, 0, 1];
+        bytes.extend(&number.to_be_bytes()[2..]);
+        datagram(1.0, node, 5000, true, bytes)
+    };
+    let mut wire = lent_by_node_2();
+    wire.extend([record(1, 5), record(2, (1 << 24) + 6)]);
+    let continued = run([wire.clone(), vec![record(1, (1 << 24) + 7)]].concat());
+    assert!(continued.hold(), "{continued:?}");
+    wire.push(record(1, 6));
+    assert_eq!(run(wire).older_after_newer, 1);
+}
+
+#[test]
+fn a_home_that_stays_below_a_step_on_a_lenders_interface_is_seen() {
+    let wire = [
+        lent_by_node_2(),
+        media(2, 5000, 7, 16_600..16_620),
+        media(1, 5000, 7, 8350..8352),
+        media(1, 5000, 8, 8350..8353),
+    ];
+    assert_eq!(run(wire.concat()).older_after_newer, 5);
+}
