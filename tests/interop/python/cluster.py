@@ -33,7 +33,8 @@ def binary():
 
 # Below the ports that the system gives to outgoing connections, which could take one before its node has it.
 _ports = itertools.cycle(range(12_000, 32_000))
-for _ in range(os.getpid() % 20_000):
+# The factor keeps processes with neighbouring pids far apart, so two test runs do not choose the same ports.
+for _ in range(os.getpid() * 7_639 % 20_000):
     next(_ports)
 
 
