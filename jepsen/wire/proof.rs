@@ -20,10 +20,6 @@
 //! An address that moves brings a client back to an earlier node within one ICE session: that node is the
 //! newer home then if it begins a step beyond everything that anybody has sent. Its reports may come first, under
 //! an SSRC of its own: reports of an SSRC that nobody had used say nothing of whose the client is.
-//!
-//! A step on a lender's interface has two explanations. An address has moved to the lender, or the home has claimed
-//! its session again and sends by the lent path. The lender counts as the home until the former home continues
-//! that step on its own interface. A home that was replaced cannot do that, because it stays below the step.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -95,20 +91,6 @@ struct Tenure {
     since: u64,
 }
 
-/// Numbers that a newer home continues with a step.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Counter {
-    Indices(Generation, Stream),
-    Records(SocketAddrV4),
-}
-
-/// A tenure that began with a step on a lender's interface. The former home may have sent that step.
-struct Doubt {
-    former: Hardware,
-    /// The lowest number that belongs to each step since then.
-    steps: HashMap<Counter, u64>,
-}
-
 #[derive(Default)]
 struct Sessions {
     known: HashSet<String>,
@@ -142,8 +124,6 @@ pub(crate) struct Proof {
     /// Nodes that have answered in a session, in turn.
     answered: HashMap<(Ipv4Addr, String), Vec<Hardware>>,
     tenures: HashMap<Ipv4Addr, (Tenure, Vec<Hardware>)>,
-    /// Of the present tenures of clients.
-    doubts: HashMap<Ipv4Addr, Doubt>,
     /// Highest index that a node sent of a stream itself, and the first that it passed on.
     reach: HashMap<(Hardware, Generation, Stream), Reach>,
     /// Highest DTLS record to a client's address.
@@ -180,7 +160,6 @@ impl Proof {
             sessions: HashMap::new(),
             answered: HashMap::new(),
             tenures: HashMap::new(),
-            doubts: HashMap::new(),
             reach: HashMap::new(),
             records: HashMap::new(),
             newcomers: HashSet::new(),
@@ -215,11 +194,7 @@ impl Proof {
             let highest = self.records.entry(datagram.to).or_insert(record);
             let is_step = record >= *highest + RECORD_STEP;
             *highest = (*highest).max(record);
-            let counter = Counter::Records(datagram.to);
-            let from = record.saturating_sub(RECORD_STEP / 2);
-            if !is_step {
-                self.resolve_doubt(datagram, counter, record);
-            } else if !self.begins(datagram, counter, from) {
+            if is_step && !self.begins(datagram) {
                 self.lenders.entry(lends).or_insert(self.datagrams);
             }
         }
@@ -318,13 +293,8 @@ impl Proof {
             own: index,
             lent_from: None,
         };
-        let counter = Counter::Indices(generation, stream);
-        let from = index.saturating_sub(LENT_STEP / 2);
-        if !is_step {
-            self.resolve_doubt(datagram, counter, index);
-        } else if self.begins(datagram, counter, from) {
-            let lent_from = self.doubts.contains_key(&client).then_some(from);
-            self.reach.insert(key, Reach { lent_from, ..own });
+        if is_step && self.begins(datagram) {
+            self.reach.insert(key, own);
             return false;
         }
         if let Some(since) = self.lenders.get(&lends)
@@ -332,7 +302,6 @@ impl Proof {
         {
             // The client is back at the node.
             self.lenders.remove(&lends);
-            self.doubts.remove(&client);
             let of_client = |known: &(Hardware, Generation, Stream)| {
                 known.0 != lends.0 || known.1 != generation
             };
@@ -348,7 +317,7 @@ impl Proof {
             }
             Some(Reach { lent_from, .. }) if lent_from.is_some_and(|from| index >= from) => true,
             Some(reach) if index >= reach.own + LENT_STEP => {
-                reach.lent_from = Some(from);
+                reach.lent_from = Some(index.saturating_sub(LENT_STEP / 2));
                 self.lenders.entry(lends).or_insert(self.datagrams);
                 true
             }
@@ -428,45 +397,13 @@ impl Proof {
     }
 
     /// A newer home begins; whether that is on an interface of its own, not by way of the present home.
-    /// Numbers of `counter` belong to the newer home from `from` on.
-    fn begins(&mut self, datagram: &Datagram, counter: Counter, from: u64) -> bool {
-        let (client, sender) = (*datagram.to.ip(), datagram.hardware);
-        let home = self.tenures.get(&client).map(|(tenure, _)| tenure.node);
-        let former = home.filter(|home| *home != sender);
-        if let Some(former) = former {
-            let lends_since = self.lenders.get(&(sender, client));
-            let lends = lends_since.is_some_and(|since| !self.is_back(datagram, *since));
+    fn begins(&mut self, datagram: &Datagram) -> bool {
+        let tenure = self.tenures.get(datagram.to.ip());
+        let begins = tenure.is_some_and(|(tenure, _)| tenure.node != datagram.hardware);
+        if begins {
             self.comes(datagram);
-            if lends {
-                let steps = HashMap::new();
-                self.doubts.insert(client, Doubt { former, steps });
-            }
         }
-        if let Some(doubt) = self.doubts.get_mut(&client) {
-            doubt.steps.insert(counter, from);
-        }
-        former.is_some()
-    }
-
-    /// Gives the client back to the former home if that node continues a step which came by a lent path.
-    fn resolve_doubt(&mut self, datagram: &Datagram, counter: Counter, number: u64) {
-        let sender = datagram.hardware;
-        let Some(doubt) = self.doubts.get(datagram.to.ip()) else {
-            return;
-        };
-        let continues = doubt
-            .steps
-            .get(&counter)
-            .is_some_and(|from| number >= *from);
-        if doubt.former != sender || !continues {
-            return;
-        }
-        for counter in doubt.steps.keys() {
-            if let Counter::Indices(generation, stream) = *counter {
-                self.reach.remove(&(sender, generation, stream));
-            }
-        }
-        self.comes(datagram);
+        begins
     }
 
     /// The client is the sender's from here on.
@@ -474,7 +411,6 @@ impl Proof {
         let (client, node) = (*datagram.to.ip(), datagram.hardware);
         let since = self.datagrams;
         let tenure = Tenure { node, since };
-        self.doubts.remove(&client);
         match self.tenures.entry(client) {
             Entry::Vacant(first) => {
                 first.insert((tenure, Vec::new()));
