@@ -299,11 +299,13 @@ impl Claims for Hub {
             let _ = tokio::time::timeout(LET_GO_MAX, gone).await;
         }
         let lent = borrower.and_then(|borrower| self.shared.lending.take(&sid, borrower));
-        let [lent_publisher, lent_subscriber] = lent.unwrap_or_default();
+        let loan = lent.unwrap_or_default();
+        let [lent_publisher, lent_subscriber] = loan.parts;
         proto::ClaimReply {
             served,
             lent_publisher,
             lent_subscriber,
+            lent_epoch: loan.epoch.0,
             ..self.held(&name, &sid)
         }
     }

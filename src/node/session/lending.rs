@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_media::command::Continuation;
-use flotilla_model::id::{NodeId, ParticipantSid};
+use flotilla_model::id::{Epoch, NodeId, ParticipantSid};
 use flotilla_signal::media::{Channel, Target};
 use flotilla_signal::session::Output;
 use tokio::sync::oneshot;
@@ -38,11 +38,20 @@ pub struct Lending {
     all: Mutex<HashMap<ParticipantSid, Entry>>,
 }
 
+/// The connections of one session.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Loan {
+    /// Epoch of the session that lent them; 0: not known.
+    pub epoch: Epoch,
+    /// Publisher and subscriber, sealed as in [`crate::mesh::proto::ClaimReply`].
+    pub parts: [Bytes; 2],
+}
+
 struct Entry {
     to: NodeId,
     at: Instant,
-    /// Sealed, as in [`crate::mesh::proto::ClaimReply`]; `None`: not there yet.
-    parts: Option<[Bytes; 2]>,
+    /// `None`: not there yet.
+    loan: Option<Loan>,
 }
 
 impl Lending {
@@ -56,8 +65,8 @@ impl Lending {
     pub fn ask(&self, sid: &ParticipantSid, to: NodeId) {
         let mut all = self.lock();
         if all.get(sid).is_none_or(|entry| entry.to != to) {
-            let (at, parts) = (Instant::now(), None);
-            all.insert(sid.clone(), Entry { to, at, parts });
+            let (at, loan) = (Instant::now(), None);
+            all.insert(sid.clone(), Entry { to, at, loan });
         }
     }
 
@@ -68,19 +77,19 @@ impl Lending {
     }
 
     /// The session's connections are lent to this node.
-    pub fn put(&self, sid: &ParticipantSid, to: NodeId, parts: [Bytes; 2]) {
-        let (at, parts) = (Instant::now(), Some(parts));
-        self.lock().insert(sid.clone(), Entry { to, at, parts });
+    pub fn put(&self, sid: &ParticipantSid, to: NodeId, loan: Loan) {
+        let (at, loan) = (Instant::now(), Some(loan));
+        self.lock().insert(sid.clone(), Entry { to, at, loan });
     }
 
     /// What is lent to this node of the session, once.
     #[must_use]
-    pub fn take(&self, sid: &ParticipantSid, to: NodeId) -> Option<[Bytes; 2]> {
+    pub fn take(&self, sid: &ParticipantSid, to: NodeId) -> Option<Loan> {
         let mut all = self.lock();
         if all.get(sid)?.to != to {
             return None;
         }
-        all.remove(sid)?.parts
+        all.remove(sid)?.loan
     }
 }
 
@@ -95,11 +104,17 @@ impl Sessions {
         to: NodeId,
     ) {
         let lent = close_for(shard, key, to).await;
-        self.offer(sid, to, lent);
+        self.offer(sid, Epoch::default(), to, lent);
     }
 
     /// Hands out what is lent when the borrower asks.
-    fn offer(&self, sid: &ParticipantSid, to: NodeId, lent: Vec<(Target, Continuation)>) {
+    fn offer(
+        &self,
+        sid: &ParticipantSid,
+        epoch: Epoch,
+        to: NodeId,
+        lent: Vec<(Target, Continuation)>,
+    ) {
         let wall = wall_clock_ms();
         let mut parts = [Bytes::new(), Bytes::new()];
         for (target, connection) in lent {
@@ -108,7 +123,7 @@ impl Sessions {
         }
         if parts.iter().any(|part| !part.is_empty()) {
             info!(participant = %sid, %to, "a session's paths are lent");
-            self.hub.lending().put(sid, to, parts);
+            self.hub.lending().put(sid, to, Loan { epoch, parts });
         }
     }
 }
@@ -137,7 +152,7 @@ impl Task {
         let (node, sid) = (node.clone(), sid.clone());
         let lent = close_for(&self.shard, self.key, to).await;
         self.pass_on_rest(outlet);
-        node.offer(&sid, to, lent);
+        node.offer(&sid, self.session.epoch().unwrap_or_default(), to, lent);
     }
 
     /// Passes on the client's last messages, which it takes for received.
@@ -180,7 +195,10 @@ mod tests {
     fn what_is_lent_goes_to_whom_it_is_lent_once() {
         let lending = Lending::default();
         let sid = ParticipantSid("PA_a".into());
-        let parts = || [Bytes::from_static(b"one"), Bytes::new()];
+        let parts = || Loan {
+            epoch: Epoch(17),
+            parts: [Bytes::from_static(b"one"), Bytes::new()],
+        };
         lending.ask(&sid, NodeId(2));
         assert_eq!(lending.borrower(&sid), Some(NodeId(2)));
         assert_eq!(lending.take(&sid, NodeId(2)), None, "not there yet");

@@ -186,7 +186,12 @@ impl Sessions {
                 continue;
             };
             let lent = self.lent(&reply, sid);
-            if !lent.is_empty() && !is_lent {
+            let is_outdated = || {
+                let own = self.hub.held(room, sid);
+                let mut known = replies.iter().chain([&reply, &own]);
+                known.any(|held| handover::outdates(held, &reply, epoch))
+            };
+            if !lent.is_empty() && !is_lent && !is_outdated() {
                 is_lent = true;
                 self.go_on(&claiming, node, lent).await;
             }
