@@ -68,7 +68,7 @@ fn record_of(change: &RoomEvent) -> Option<&Participant> {
     match change {
         RoomEvent::ParticipantJoined(participant)
         | RoomEvent::ParticipantUpdated { participant, .. }
-        | RoomEvent::ParticipantMoved(participant)
+        | RoomEvent::ParticipantMoved { participant, .. }
         | RoomEvent::ParticipantLeft { participant, .. } => Some(participant),
         RoomEvent::TrackPublished { publisher, .. }
         | RoomEvent::TrackUpdated { publisher, .. }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Identity, NodeId, RoomName, TrackSid, Version};
+use crate::id::{Epoch, Identity, NodeId, RoomName, TrackSid, Version};
 use crate::participant::{LeaveReason, Participant};
 use crate::room::Room;
 use crate::track::Track;
@@ -62,7 +62,12 @@ pub enum RoomEvent {
         reason: LeaveReason,
     },
     /// Home or epoch changed.
-    ParticipantMoved(Arc<Participant>),
+    ParticipantMoved {
+        /// Participant after the move.
+        participant: Arc<Participant>,
+        /// Its epoch directly before the move.
+        replaced: Epoch,
+    },
     /// Track added.
     TrackPublished {
         /// Publisher after it.

@@ -580,7 +580,9 @@ impl Task {
             match output {
                 Output::Reply(response) => self.reply(response),
                 Output::Propose { request, command } => self.propose(request, command),
-                Output::Claim { epoch } => self.claim = Some(self.claim(epoch).await),
+                Output::Claim { epoch, replaced } => {
+                    self.claim = Some(self.claim(epoch, replaced).await);
+                }
                 Output::Media(command) => self.order(command).await,
                 Output::Data(data) => {
                     let pending = Pending {

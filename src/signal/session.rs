@@ -187,6 +187,8 @@ pub enum Output {
     Claim {
         /// Its new epoch.
         epoch: Epoch,
+        /// Its epoch directly before that; `None` if the session missed the event of the move.
+        replaced: Option<Epoch>,
     },
     /// Tell the engine.
     Media(media::Command),

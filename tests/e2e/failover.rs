@@ -198,6 +198,73 @@ async fn a_frozen_node_is_handed_over_and_comes_back() -> Result<()> {
     cluster.stop()
 }
 
+/// How node `at` continued each session that it took over, oldest first.
+fn adoptions(cluster: &Cluster, at: u64) -> Result<Vec<String>> {
+    let all = takeovers(cluster, &[at])?;
+    let hows = all.iter().filter_map(|one| one["adoption"].as_str());
+    Ok(hows.map(str::to_owned).collect())
+}
+
+/// A client of node `home` that resumes only at node `next`.
+async fn connect_resuming(cluster: &mut Cluster, home: u64, next: u64) -> Result<Client> {
+    let token = token::join("failover", "mover", &json!({}));
+    let options = Options::new(&cluster.node(home).url, token);
+    let client = Client::connect(Options {
+        resume_at: vec![cluster.node(next).url.clone()],
+        ping_every: Some(Duration::from_millis(200)),
+        silence_max: Duration::from_secs(2),
+        ..options
+    })
+    .await?;
+    // The answer shows that both connections are negotiated.
+    client.publish("tone", "audio/opus").await?;
+    Ok(client)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_draining_node_lends_its_paths() -> Result<()> {
+    let mut cluster = Cluster::start(3)?;
+    let client = connect_resuming(&mut cluster, 1, 2).await?;
+    cluster.admin(&["drain-node", "1"])?;
+    wait(PATIENCE, "node 2 continues the session", || {
+        Ok(!adoptions(&cluster, 2)?.is_empty())
+    })?;
+    assert_eq!(adoptions(&cluster, 2)?, ["lent"]);
+    client.leave().await;
+    cluster.stop()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loan_from_before_the_last_home_is_not_used() -> Result<()> {
+    let mut cluster = Cluster::start(3)?;
+    let leader = cluster.leader()?;
+    let (first, second) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    // The leader takes no participants, so the first home lends to the second.
+    cluster.admin(&["drain-node", &leader.to_string()])?;
+    let client = connect_resuming(&mut cluster, first, second).await?;
+
+    cluster.node(first).freeze()?;
+    wait(PATIENCE, "the second home serves the client", || {
+        Ok(!adoptions(&cluster, second)?.is_empty())
+    })?;
+    cluster.node(first).thaw()?;
+    wait(PATIENCE, "the first home lends, too late", || {
+        Ok(cluster.node(first).log().contains("paths are lent"))
+    })?;
+
+    cluster.node(second).kill()?;
+    cluster.node(second).start()?;
+    cluster.wait_until_answers(second)?;
+    // The new process has no record of the adoption before.
+    wait(PATIENCE, "the second home claims the session again", || {
+        Ok(!adoptions(&cluster, second)?.is_empty())
+    })?;
+    let hows = adoptions(&cluster, second)?;
+    ensure!(hows.iter().all(|how| how != "lent"), "{hows:?}");
+    client.leave().await;
+    cluster.stop()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_region_finds_a_frozen_node_and_stops_resting_for_a_participant() -> Result<()> {
     let places = [1, 2, 3].map(|node| Place {

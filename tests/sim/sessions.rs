@@ -471,7 +471,7 @@ impl World {
                     return;
                 };
                 if keeps_on
-                    && matches!(event, flotilla_model::event::RoomEvent::ParticipantMoved(p) if p.sid == task.sid)
+                    && matches!(event, flotilla_model::event::RoomEvent::ParticipantMoved { participant: p, .. } if p.sid == task.sid)
                     && task.told
                 {
                     return;
@@ -531,7 +531,7 @@ impl World {
                         self.propose_as(id, request, change, Waiter::Session(key));
                     }
                 }
-                Output::Claim { epoch } => self.claim(id, key, &room, &sid, epoch),
+                Output::Claim { epoch, .. } => self.claim(id, key, &room, &sid, epoch),
                 Output::Media(command) => self.order(id, key, client, command),
                 Output::Data(data) => {
                     let now = self.instant();

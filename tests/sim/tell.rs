@@ -62,7 +62,9 @@ fn event(event: &Event) -> String {
                     "{room}: {} ({}) joined at {} epoch {}",
                     of.sid, of.identity, of.home, of.epoch
                 ),
-                ParticipantMoved(of) => format!(
+                ParticipantMoved {
+                    participant: of, ..
+                } => format!(
                     "{room}: {} ({}) moved to {} epoch {}",
                     of.sid, of.identity, of.home, of.epoch
                 ),

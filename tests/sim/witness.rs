@@ -444,7 +444,7 @@ impl Witness {
                         let moved = matches!(
                             event,
                             Event::Room {
-                                change: RoomEvent::ParticipantMoved(_),
+                                change: RoomEvent::ParticipantMoved { .. },
                                 ..
                             }
                         );

@@ -459,7 +459,10 @@ impl Edit<'_> {
         *self.room.homes.entry(new.home).or_default() += 1;
         let after = self.participant_unseen(&before.identity, |present| *present = new);
         if (before.home, before.epoch) != (after.home, after.epoch) {
-            self.push(RoomEvent::ParticipantMoved(Arc::clone(&after)));
+            self.push(RoomEvent::ParticipantMoved {
+                participant: Arc::clone(&after),
+                replaced: before.epoch,
+            });
         }
         self.replace_tracks(Some(before), &after);
         if shown(before) != shown(&after) {

@@ -389,7 +389,8 @@ impl super::edit::Edit<'_> {
     fn set_home(&mut self, identity: &Identity, home: NodeId, awaits_client: bool) {
         let epoch = self.new_epoch();
         let before = self.room.participants.get(identity).cloned();
-        self.leave_home(&before.expect("the caller looked it up"));
+        let before = before.expect("the caller looked it up");
+        self.leave_home(&before);
         *self.room.homes.entry(home).or_default() += 1;
         let after = self.participant(identity, |participant| {
             participant.home = home;
@@ -397,6 +398,9 @@ impl super::edit::Edit<'_> {
             participant.epoch = epoch.max(Epoch(participant.epoch.0.saturating_add(1)));
             participant.presence.awaits_client = awaits_client;
         });
-        self.push(RoomEvent::ParticipantMoved(after));
+        self.push(RoomEvent::ParticipantMoved {
+            participant: after,
+            replaced: before.epoch,
+        });
     }
 }

@@ -137,7 +137,9 @@ fn told(events: &[Event]) -> Vec<String> {
                 participant,
                 reason,
             } => format!("{} left: {reason:?}", participant.identity),
-            RoomEvent::ParticipantMoved(p) => format!("{} moved to {}", p.identity, p.home),
+            RoomEvent::ParticipantMoved { participant: p, .. } => {
+                format!("{} moved to {}", p.identity, p.home)
+            }
             RoomEvent::TrackPublished { track, .. } => format!("{} published", track.sid),
             RoomEvent::TrackUpdated { track, .. } => format!("{} changed", track.sid),
             RoomEvent::TrackUnpublished { track, .. } => format!("{} unpublished", track.sid),

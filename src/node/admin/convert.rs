@@ -265,7 +265,9 @@ fn room_event(state: &State, change: &RoomEvent, after: Option<&Room>) -> Option
             participant: Some(participant(left)),
             reason: leave_reason(*reason).into(),
         }),
-        RoomEvent::ParticipantMoved(moved) => What::ParticipantMoved(participant(moved)),
+        RoomEvent::ParticipantMoved {
+            participant: moved, ..
+        } => What::ParticipantMoved(participant(moved)),
         RoomEvent::TrackPublished {
             publisher,
             track: published,

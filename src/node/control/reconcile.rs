@@ -120,9 +120,9 @@ impl Reconciler {
                         rooms.insert(room);
                         rooms.extend(&participant.extension.forwarded_from);
                     }
-                    RoomEvent::ParticipantMoved(one) if !one.extension.forwards.is_empty() => {
-                        _ = rooms.insert(room)
-                    }
+                    RoomEvent::ParticipantMoved {
+                        participant: one, ..
+                    } if !one.extension.forwards.is_empty() => _ = rooms.insert(room),
                     _ => {}
                 },
             }

@@ -215,7 +215,7 @@ impl Takeovers {
         let moved = events.iter().filter_map(|event| match event {
             Event::Room {
                 room,
-                change: RoomEvent::ParticipantMoved(participant),
+                change: RoomEvent::ParticipantMoved { participant, .. },
                 ..
             } => Some((room, participant)),
             _ => None,

@@ -441,8 +441,8 @@ impl Rooms {
         event: &RoomEvent,
         before: &State,
     ) {
-        if let RoomEvent::ParticipantJoined(participant) | RoomEvent::ParticipantMoved(participant) =
-            event
+        if let RoomEvent::ParticipantJoined(participant)
+        | RoomEvent::ParticipantMoved { participant, .. } = event
             && participant.home == self.node
         {
             self.begin_again(name, before);
@@ -458,7 +458,7 @@ impl Rooms {
             RoomEvent::ParticipantJoined(participant) => {
                 self.replay(now, name, participant, age(wall, participant.joined_at))
             }
-            RoomEvent::ParticipantMoved(participant) => {
+            RoomEvent::ParticipantMoved { participant, .. } => {
                 let is_here = participant.home == self.node;
                 // Of two stints here, with another home in between, joiners would get what has a hole.
                 if let Some(local) = self.rooms.get_mut(name) {

@@ -260,14 +260,6 @@ pub fn newest(
     having.max_by_key(|reply| (reply.epoch, reply.number))
 }
 
-/// Whether `held` shows that a later home has served the connections that `lender` lends to a claim at `claimed_at`.
-/// That home has used the numbers which follow the loan's, so the loan would repeat them (RFC 3711 §9.1).
-pub fn outdates(held: &proto::ClaimReply, lender: &proto::ClaimReply, claimed_at: Epoch) -> bool {
-    let has_keys = !held.publisher.is_empty() || !held.subscriber.is_empty();
-    let is_between = lender.lent_epoch < held.epoch && held.epoch < claimed_at.0;
-    has_keys && lender.lent_epoch != 0 && is_between
-}
-
 /// Sealed parts of a session; empty: not known.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Held {
@@ -553,28 +545,6 @@ mod tests {
         let next = vault.seal_keepsake(&sid, Keepsake::default(), HOUR + PERIOD_MS);
         assert_ne!(next[1..9], sealed[1..9]);
         assert!(vault.open_keepsake(&sid, &next).is_some());
-    }
-
-    #[test]
-    fn a_loan_is_outdated_once_a_later_home_has_served() {
-        let is_outdated = |lent_epoch, epoch, keys: &'static [u8]| {
-            let subscriber = Bytes::from_static(keys);
-            let held = proto::ClaimReply {
-                epoch,
-                subscriber,
-                ..Default::default()
-            };
-            let lender = proto::ClaimReply {
-                lent_epoch,
-                ..Default::default()
-            };
-            outdates(&held, &lender, Epoch(25))
-        };
-        assert!(is_outdated(17, 19, b"keys"));
-        assert!(!is_outdated(17, 17, b"keys"), "the lender's own checkpoint");
-        assert!(!is_outdated(17, 25, b"keys"), "the claiming session's");
-        assert!(!is_outdated(17, 19, b""), "that home had no connection");
-        assert!(!is_outdated(0, 19, b"keys"), "the lender names no epoch");
     }
 
     fn checkpoint(

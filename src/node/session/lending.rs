@@ -22,6 +22,7 @@ use tracing::info;
 use super::inbox::{Message, Outlet};
 use super::{Sessions, Task};
 use crate::clock::wall_clock_ms;
+use crate::mesh::proto;
 use crate::peers::SessionKey;
 use crate::receipt::Pending;
 use crate::shard::{Order, ShardHandle};
@@ -41,10 +42,25 @@ pub struct Lending {
 /// The connections of one session.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Loan {
-    /// Epoch of the session that lent them; 0: not known.
+    /// The last epoch at which the lender served them.
     pub epoch: Epoch,
     /// Publisher and subscriber, sealed as in [`crate::mesh::proto::ClaimReply`].
     pub parts: [Bytes; 2],
+}
+
+/// Whether a claim may continue from a loan of epoch `lent_at`. `claim` is the epoch that it replaces, and its own.
+///
+/// A home in between has used the numbers that follow the loan's, and a claim must not repeat them (RFC 3711 §9.1).
+/// The log proves that there was none if the claim replaces the loan's epoch. A region's copy of another region's record
+/// can be late, so no `known` checkpoint may show such a home either.
+pub(super) fn is_current<'a>(
+    lent_at: Epoch,
+    claim: (Option<Epoch>, Epoch),
+    known: impl IntoIterator<Item = &'a proto::ClaimReply>,
+) -> bool {
+    let (replaced, claimed_at) = claim;
+    let is_between = |held: &proto::ClaimReply| lent_at.0 < held.epoch && held.epoch < claimed_at.0;
+    replaced == Some(lent_at) && !known.into_iter().any(is_between)
 }
 
 struct Entry {
@@ -100,11 +116,11 @@ impl Sessions {
         &self,
         shard: &ShardHandle,
         key: SessionKey,
-        sid: &ParticipantSid,
+        (sid, epoch): (&ParticipantSid, Epoch),
         to: NodeId,
     ) {
         let lent = close_for(shard, key, to).await;
-        self.offer(sid, Epoch::default(), to, lent);
+        self.offer(sid, epoch, to, lent);
     }
 
     /// Hands out what is lent when the borrower asks.
@@ -146,13 +162,14 @@ impl Task {
     pub(super) async fn lend(&mut self, outlet: &mut Outlet) {
         let (node, sid) = (&self.node, self.session.sid());
         let to = node.hub.lending().borrower(sid).or_else(|| self.moved_to());
-        let Some(to) = to.filter(|_| self.attached) else {
+        let epoch = self.session.last_epoch().filter(|_| self.attached);
+        let Some((to, epoch)) = to.zip(epoch) else {
             return;
         };
         let (node, sid) = (node.clone(), sid.clone());
         let lent = close_for(&self.shard, self.key, to).await;
         self.pass_on_rest(outlet);
-        node.offer(&sid, self.session.epoch().unwrap_or_default(), to, lent);
+        node.offer(&sid, epoch, to, lent);
     }
 
     /// Passes on the client's last messages, which it takes for received.
@@ -190,6 +207,23 @@ impl Task {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_claim_uses_only_a_loan_of_the_epoch_that_it_replaces() {
+        let uses = |lent_at, replaced: Option<u64>, checkpoint| {
+            let held = proto::ClaimReply {
+                epoch: checkpoint,
+                ..Default::default()
+            };
+            is_current(Epoch(lent_at), (replaced.map(Epoch), Epoch(25)), [&held])
+        };
+        assert!(uses(17, Some(17), 17));
+        assert!(uses(17, Some(17), 25), "the claiming session's checkpoint");
+        assert!(!uses(17, Some(19), 17), "no node has a checkpoint of 19");
+        assert!(!uses(17, Some(17), 19), "this region's copy is late");
+        assert!(!uses(17, None, 17), "the move's event was missed");
+        assert!(!uses(0, Some(17), 0), "an older version names no epoch");
+    }
 
     #[test]
     fn what_is_lent_goes_to_whom_it_is_lent_once() {

@@ -18,10 +18,10 @@ use futures_util::stream::FuturesUnordered;
 use rand::RngCore as _;
 use tracing::info;
 
-use super::handover;
 use super::inbox::{Inbox, Standing};
 use super::unmissed::go_on_orders;
 use super::{CONNECT_MAX, Claim, Sessions, Task};
+use super::{handover, lending};
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::control::takeovers::Adoption;
 use crate::mesh::proto;
@@ -34,7 +34,7 @@ const CLAIM_MAX: Duration = Duration::from_millis(600);
 /// How long nodes of other regions are waited for, beyond their round trip.
 const CLAIM_REMOTE_MAX: Duration = Duration::from_millis(300);
 /// How long those are that are lost by what the log says. A node that the others have given up and that
-/// lives all the same answers at once, and has a path to lend.
+/// lives all the same answers at once, and has the newest checkpoint.
 const CLAIM_LOST_MAX: Duration = Duration::from_millis(20);
 /// How long the log's newest state is waited for when the session is not known here: longer than an election, and not
 /// as long as the 5 s after which SDKs on native code give the answer up. Who has waited in vain joins anew.
@@ -186,12 +186,8 @@ impl Sessions {
                 continue;
             };
             let lent = self.lent(&reply, sid);
-            let is_outdated = || {
-                let own = self.hub.held(room, sid);
-                let mut known = replies.iter().chain([&reply, &own]);
-                known.any(|held| handover::outdates(held, &reply, epoch))
-            };
-            if !lent.is_empty() && !is_lent && !is_outdated() {
+            if !lent.is_empty() && !is_lent && self.accepts_loan(&claiming, node, &reply, &replies)
+            {
                 is_lent = true;
                 self.go_on(&claiming, node, lent).await;
             }
@@ -272,6 +268,24 @@ impl Sessions {
         tokio::time::sleep(CLAIM_LOST_MAX).await;
     }
 
+    /// Whether the session may continue from the loan in `reply`. `others` are the replies before it.
+    fn accepts_loan(
+        &self,
+        claiming: &Claiming,
+        lender: NodeId,
+        reply: &proto::ClaimReply,
+        others: &[proto::ClaimReply],
+    ) -> bool {
+        let own = self.hub.held(&claiming.room, &claiming.sid);
+        let known = others.iter().chain([reply, &own]);
+        let lent_at = Epoch(reply.lent_epoch);
+        let is_current = lending::is_current(lent_at, (claiming.replaced, claiming.epoch), known);
+        if !is_current {
+            info!(%lender, epoch = lent_at.0, "a loan is not used: the participant had another home since");
+        }
+        is_current
+    }
+
     /// Connections that a former home lends, if this is its answer.
     fn lent(&self, reply: &proto::ClaimReply, sid: &ParticipantSid) -> Vec<(Target, Continuation)> {
         let parts = [
@@ -324,6 +338,8 @@ struct Claiming {
     sid: ParticipantSid,
     identity: Identity,
     epoch: Epoch,
+    /// The epoch directly before `epoch`, if the session saw the move.
+    replaced: Option<Epoch>,
     former: (NodeId, Epoch),
     key: SessionKey,
     shard: ShardHandle,
@@ -331,7 +347,7 @@ struct Claiming {
 
 impl Task {
     /// Begins to claim the session.
-    pub(super) async fn claim(&mut self, epoch: Epoch) -> Claim {
+    pub(super) async fn claim(&mut self, epoch: Epoch, replaced: Option<Epoch>) -> Claim {
         self.adopted = Some(epoch);
         self.attach().await;
         let claiming = Claiming {
@@ -339,6 +355,7 @@ impl Task {
             sid: self.session.sid().clone(),
             identity: self.session.identity().clone(),
             epoch,
+            replaced,
             former: self.former,
             key: self.key,
             shard: self.shard.clone(),

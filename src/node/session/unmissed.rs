@@ -125,6 +125,8 @@ pub struct Connections {
     pub key: SessionKey,
     room: RoomName,
     identity: Identity,
+    /// The participant's epoch when they began here.
+    epoch: Epoch,
     address: IpAddr,
     shard: ShardHandle,
     node: Arc<Sessions>,
@@ -165,9 +167,13 @@ impl Unmissed {
             drop(connections.beginning.lock().await);
             if let Some(to) = to {
                 let Connections {
-                    node, shard, key, ..
+                    node,
+                    shard,
+                    key,
+                    epoch,
+                    ..
                 } = &connections;
-                node.lend(shard, *key, sid, to).await;
+                node.lend(shard, *key, (sid, *epoch), to).await;
             }
             let (answer, done) = tokio::sync::oneshot::channel();
             connections.shard.send(Order::Detach(connections.key)).await;
@@ -314,13 +320,14 @@ impl Sessions {
             key,
             room: room.clone(),
             identity: participant.identity.clone(),
+            epoch: participant.epoch,
             address,
             shard: shard.clone(),
             node: self.clone(),
             beginning,
         };
         let unmissed = self.hub.unmissed();
-        if !unmissed.put(&participant.sid, participant.epoch, connections) {
+        if !unmissed.put(&participant.sid, connections) {
             return;
         }
         let (inbox, outlet) = Inbox::new();
@@ -374,11 +381,11 @@ pub(super) fn go_on_orders(
 }
 
 impl Unmissed {
-    /// Whether they may begin: nobody has claimed the session since this epoch.
-    fn put(&self, sid: &ParticipantSid, epoch: Epoch, connections: Connections) -> bool {
+    /// Whether they may begin: no node has claimed the session since their epoch.
+    fn put(&self, sid: &ParticipantSid, connections: Connections) -> bool {
         let mut known = self.lock();
         let claimed = known.claimed.get(sid);
-        let is_claimed = claimed.is_some_and(|(since, _)| *since > epoch);
+        let is_claimed = claimed.is_some_and(|(since, _)| *since > connections.epoch);
         if !is_claimed {
             known.all.insert(sid.clone(), connections);
         }

@@ -161,11 +161,20 @@ impl Session {
         }
     }
 
-    /// The participant's epoch, while it is in the room.
+    /// The participant's epoch at this node, while it is in the room.
     #[must_use]
     pub fn epoch(&self) -> Option<Epoch> {
         match &self.phase {
-            Phase::Live(live) => Some(live.me.epoch),
+            Phase::Live(live) => Some(live.epoch),
+            _ => None,
+        }
+    }
+
+    /// Like [`Self::epoch`], but also after the session has ended because its participant has another home.
+    #[must_use]
+    pub fn last_epoch(&self) -> Option<Epoch> {
+        match &self.phase {
+            Phase::Live(live) | Phase::Ended(Some(live)) => Some(live.epoch),
             _ => None,
         }
     }
@@ -268,22 +277,32 @@ impl Adoption {
         if let Some(room) = room {
             self.newest = Some(Arc::clone(room));
         }
-        if let RoomEvent::ParticipantMoved(participant) = change
+        if let RoomEvent::ParticipantMoved {
+            participant,
+            replaced,
+        } = change
             && participant.sid == core.sid
         {
-            self.handle_moved(core);
+            // The room can be ahead of its event.
+            let is_last = self
+                .present(core)
+                .is_some_and(|me| me.epoch == participant.epoch);
+            self.handle_moved(core, is_last.then_some(*replaced));
         }
         Flow::Stay
     }
 
-    fn handle_moved(&mut self, core: &mut Core) {
+    fn handle_moved(&mut self, core: &mut Core, replaced: Option<Epoch>) {
         let Some(me) = self.present(core).map(Arc::clone) else {
             return;
         };
         let is_ours = me.home == core.config.node && me.epoch > self.asked;
         if is_ours && !self.claiming {
             self.claiming = true;
-            core.output(Output::Claim { epoch: me.epoch });
+            core.output(Output::Claim {
+                epoch: me.epoch,
+                replaced,
+            });
         } else if !is_ours && !core.proposals.has(&Purpose::Adopt) {
             self.ask_newest(core);
         }
@@ -305,7 +324,7 @@ impl Adoption {
                     return Ok(leave::dismiss(core, LeaveReason::Unknown));
                 };
                 self.newest = Some(Arc::clone(room));
-                self.handle_moved(core);
+                self.handle_moved(core, None);
             }
             Input::Data(message) => {
                 self.data_bytes += message.payload.len();

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use flotilla_model::command::Reply;
 use flotilla_model::event::RoomEvent;
-use flotilla_model::id::Version;
+use flotilla_model::id::{Epoch, Version};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use flotilla_model::track::Track;
@@ -29,6 +29,8 @@ use crate::media;
 pub(super) struct Live {
     /// Its own record, as the room has it.
     pub(super) me: Arc<Participant>,
+    /// The last epoch at which this node was the home. The record can already name the next home's.
+    pub(super) epoch: Epoch,
     /// The newest room seen.
     pub(super) room: Arc<Room>,
     /// Version up to which events were seen before they came.
@@ -100,6 +102,7 @@ impl Live {
             early: None,
             lacks_channels: false,
             seen: room.version,
+            epoch: me.epoch,
             me,
             room,
         }
@@ -265,6 +268,9 @@ impl Live {
         match room.participants.get(&core.identity) {
             Some(me) if me.sid == core.sid => {
                 self.me = Arc::clone(me);
+                if me.home == core.config.node {
+                    self.epoch = me.epoch;
+                }
                 true
             }
             _ => false,
@@ -331,7 +337,7 @@ impl Live {
                 self.unsubscribe_from(core, &participant.sid);
                 self.tell_left(core, now, participant, *reason);
             }
-            RoomEvent::ParticipantMoved(participant) => {
+            RoomEvent::ParticipantMoved { participant, .. } => {
                 if participant.sid == core.sid {
                     if participant.home != core.config.node {
                         return leave::hand_over(core);

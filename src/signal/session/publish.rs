@@ -184,7 +184,7 @@ impl Live {
     fn begin_track(&mut self, core: &mut Core, track: Track, cid: String, committed: bool) {
         core.media(media::Command::Publish {
             track: Box::new(track.clone()),
-            epoch: self.me.epoch,
+            epoch: self.epoch,
         });
         let sid = track.sid.clone();
         let own = Own {
@@ -230,7 +230,7 @@ impl Live {
 
     /// A backup codec of a track that is published already.
     fn add_codecs(&mut self, core: &mut Core, sid: TrackSid, request: proto::AddTrackRequest) {
-        let epoch = self.me.epoch;
+        let epoch = self.epoch;
         let Some(own) = self.published.tracks.get_mut(&sid) else {
             return;
         };
@@ -467,7 +467,7 @@ impl Live {
         for own in self.published.tracks.values() {
             core.media(media::Command::Publish {
                 track: Box::new(own.track.clone()),
-                epoch: self.me.epoch,
+                epoch: self.epoch,
             });
             if own.track.muted {
                 core.media(media::Command::SetMuted {

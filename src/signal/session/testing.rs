@@ -78,6 +78,8 @@ pub(crate) struct Seat {
     pub(crate) refused: Option<HttpError>,
     /// Epoch that it claims the session with, if it takes one over.
     pub(crate) claimed: Option<Epoch>,
+    /// The epoch that its claim replaces.
+    pub(crate) replaced: Option<Epoch>,
     /// It has a signal connection.
     pub(crate) connected: bool,
 }
@@ -201,6 +203,7 @@ impl World {
             closed: Vec::new(),
             refused: None,
             claimed: None,
+            replaced: None,
             connected: true,
         });
         seat
@@ -354,7 +357,9 @@ impl World {
                     place.session.handle(now, Input::Data(message));
                 }
             }
-            Output::Claim { epoch } => place.claimed = Some(epoch),
+            Output::Claim { epoch, replaced } => {
+                (place.claimed, place.replaced) = (Some(epoch), replaced)
+            }
             Output::Refuse(error) => place.refused = Some(error),
             Output::Close(close) => {
                 place.connected = false;

@@ -33,7 +33,10 @@ impl Invariant for One {
             let Event::Room { room, change, .. } = event else {
                 continue;
             };
-            let (RoomEvent::ParticipantJoined(of) | RoomEvent::ParticipantMoved(of)) = change
+            let (RoomEvent::ParticipantJoined(of)
+            | RoomEvent::ParticipantMoved {
+                participant: of, ..
+            }) = change
             else {
                 continue;
             };

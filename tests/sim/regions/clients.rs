@@ -264,7 +264,7 @@ impl Planet {
     /// A session tells its client to leave, or to resume.
     pub(super) fn tell_client(&mut self, at: usize, event: &RoomEvent) {
         let (RoomEvent::ParticipantLeft { participant, .. }
-        | RoomEvent::ParticipantMoved(participant)) = event
+        | RoomEvent::ParticipantMoved { participant, .. }) = event
         else {
             return;
         };

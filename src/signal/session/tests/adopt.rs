@@ -363,7 +363,20 @@ fn asks_again_with_the_epoch_that_holds() {
     let claimed = world.seats[next].claimed.expect("the second time");
     let present = &world.room().participants[&Identity::from("alice")];
     assert_eq!((present.home, present.epoch), (NodeId(2), claimed));
-    assert!(claimed > before.epoch);
+    let replaced = world.seats[next].replaced.expect("it saw the move");
+    assert!(before.epoch < replaced && replaced < claimed);
+}
+
+#[test]
+fn a_claim_replaces_the_last_epoch_of_the_former_session() {
+    let mut world = World::new();
+    let former = world.enter("alice");
+    let served_at = world.seats[former].session.epoch();
+    assert!(served_at.is_some());
+    let next = world.adopt("alice", parameters(true));
+    assert_eq!(world.seats[former].session.epoch(), None, "it has ended");
+    assert_eq!(world.seats[former].session.last_epoch(), served_at);
+    assert_eq!(world.seats[next].replaced, served_at);
 }
 
 fn assert_published_under(now: Epoch, sid: &TrackSid, media: &[media::Command]) {
