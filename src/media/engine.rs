@@ -49,6 +49,7 @@ use crate::quota;
 use crate::relay::loan::Way;
 use crate::rtp::rtcp;
 use crate::stats::Stats;
+use crate::tick::LEAD;
 use crate::transmit::TransmitQueue;
 
 use addresses::Addresses;
@@ -355,16 +356,56 @@ impl Engine {
                 self.reschedule(id);
             }
         }
-        // An entry that no longer counts would wake the shard in vain.
+        self.drop_stale_entries();
+        if self.router.deadline().is_some_and(|at| at <= now) {
+            let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+            self.router.handle_timeout(now, &mut wire);
+        }
+    }
+
+    /// An entry of the schedule that no longer counts would wake the shard in vain.
+    fn drop_stale_entries(&mut self) {
         self.schedule.drop_first_while(|at, id| {
             self.peers
                 .get(&id)
                 .is_none_or(|peer| !peer.is_scheduled(at))
         });
-        if self.router.deadline().is_some_and(|at| at <= now) {
-            let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
-            self.router.handle_timeout(now, &mut wire);
+    }
+
+    /// Whether [`Self::tick_early`] would do anything.
+    #[must_use]
+    pub fn is_near_tick(&self, now: Instant) -> bool {
+        self.router.next_tick() <= now + LEAD
+    }
+
+    /// Does the periodic work that is due within 35 ms, so that the shard need not wake up for it.
+    /// It costs least right after [`Self::forward`], while the subscribers are in the processor's cache.
+    pub fn tick_early(&mut self, now: Instant) {
+        if !self.is_near_tick(now) {
+            return;
         }
+        let tick = self.router.next_tick().max(now);
+        for _ in 0..self.schedule.len() {
+            // Any other deadline must not come early. The checkpoints behind it then wait for their time.
+            self.drop_stale_entries();
+            let Some(id) = self.schedule.pop_at(tick) else {
+                break;
+            };
+            if let Some(peer) = self.peers.get_mut(&id)
+                && peer.take_scheduled(tick)
+            {
+                self.checkpoint_if_due_by(now, tick, id);
+                self.reschedule(id);
+            }
+        }
+        let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+        self.router.tick_early(now, &mut wire);
+    }
+
+    /// Whether media waits for [`Self::forward`].
+    #[must_use]
+    pub fn has_media_waiting(&self) -> bool {
+        self.router.waiting() > 0
     }
 
     /// When [`Self::handle_timeout`] is due; `None`: only input can change anything.

@@ -7,6 +7,7 @@
 //! was in the room before a message gets it, whoever joins right after gets it from the cache.
 //! What follows from what is decided by [`rooms::Rooms`], which knows no lock and no clock.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -54,7 +55,8 @@ struct Shared {
     calls: calls::Calls,
     /// Touched by the feed task, by sessions and by the mesh; nothing waits while it is held.
     rooms: Mutex<Rooms>,
-    /// Somebody is paused.
+    sessions_ended: AtomicU64,
+    /// A sender is paused.
     paused: Notify,
 }
 
@@ -72,6 +74,7 @@ impl Hub {
                 unmissed: Unmissed::default(),
                 lending: Lending::default(),
                 calls: Default::default(),
+                sessions_ended: AtomicU64::new(0),
                 paused: Notify::new(),
             }),
         }
@@ -178,6 +181,13 @@ impl Hub {
     /// A session ended.
     pub fn unregister(&self, room: &RoomName, sid: &ParticipantSid) {
         self.lock().unregister(room, sid);
+        self.shared.sessions_ended.fetch_add(1, Ordering::Release);
+    }
+
+    /// How many sessions have ended here.
+    #[must_use]
+    pub fn sessions_ended(&self) -> u64 {
+        self.shared.sessions_ended.load(Ordering::Acquire)
     }
 
     /// The session to resume: the one with this sid, or without a sid the identity's present one.

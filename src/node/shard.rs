@@ -447,9 +447,22 @@ impl Shard {
                 engine.handle_timeout(now);
             }
             self.connections.handle_timeout(now, engine);
-            self.flush_if_due(now, engine);
+            let has_media = engine.has_media_waiting();
+            if self.flush_if_due(now, engine) && has_media && engine.is_near_tick(now) {
+                self.tick_early(engine)?;
+            }
             self.give_events(engine);
         }
+    }
+
+    /// Does the periodic work right after a frame: waking up for it would cost more than the work.
+    fn tick_early(&mut self, engine: &mut Engine) -> io::Result<()> {
+        // Sender reports carry this time, and the frame has taken a while.
+        let now = Instant::now();
+        self.take_reports(now, engine, true)?;
+        engine.tick_early(now);
+        self.flush(engine);
+        Ok(())
     }
 
     fn wait_time(&self, engine: &Engine) -> Option<Duration> {
@@ -743,19 +756,21 @@ impl Shard {
         }
     }
 
-    /// Sends at once, unless so much is going out that gathering a frame saves system calls.
-    fn flush_if_due(&mut self, now: Instant, engine: &mut Engine) {
+    /// Sends at once, unless so much is going out that gathering a frame saves system calls. Returns whether it sent.
+    fn flush_if_due(&mut self, now: Instant, engine: &mut Engine) -> bool {
         let queued = engine.outgoing();
         if queued == 0 {
             self.queued_since = None;
-            return;
+            return false;
         }
         let since = *self.queued_since.get_or_insert(now);
         let waited = now.saturating_duration_since(since);
         debug_assert!(GATHER < WINDOW);
-        if queued < GATHER_MIN || waited >= GATHER || !engine.awaits_end_of_frame() {
+        let is_due = queued < GATHER_MIN || waited >= GATHER || !engine.awaits_end_of_frame();
+        if is_due {
             self.flush(engine);
         }
+        is_due
     }
 
     fn send_if_nearly_full(&mut self, engine: &mut Engine) {

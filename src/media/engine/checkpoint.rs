@@ -20,7 +20,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 impl Engine {
     /// Reports a peer's state now, if it is connected.
     pub(super) fn checkpoint(&mut self, now: Instant, id: PeerId) {
-        let next = self.next_checkpoint(now);
+        self.checkpoint_before(now, self.next_checkpoint(now), id);
+    }
+
+    /// `next`: when the checkpoint after this one is due.
+    fn checkpoint_before(&mut self, now: Instant, next: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -68,18 +72,23 @@ impl Engine {
 
     /// Reports a peer's state if it is time and the state has changed.
     pub(super) fn checkpoint_if_due(&mut self, now: Instant, id: PeerId) {
-        let next = self.next_checkpoint(now);
+        self.checkpoint_if_due_by(now, now, id);
+    }
+
+    /// The same for a checkpoint that is due by the time `by`, which may be ahead.
+    pub(super) fn checkpoint_if_due_by(&mut self, now: Instant, by: Instant, id: PeerId) {
+        let next = self.next_checkpoint(by);
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
-        if peer.checkpoint.due.is_none_or(|due| now < due) {
+        if peer.checkpoint.due.is_none_or(|due| by < due) {
             return;
         }
         let progress = peer.transport.progress();
         let is_known = peer.checkpoint.made.is_some_and(|(_, at)| at == progress);
         if std::mem::take(&mut peer.checkpoint.is_urgent) || !is_known {
             peer.checkpoint.due = None;
-            self.checkpoint(now, id);
+            self.checkpoint_before(now, next, id);
         } else {
             peer.checkpoint.due = Some(next);
         }

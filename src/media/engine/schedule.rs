@@ -38,6 +38,11 @@ impl Schedule {
         }
     }
 
+    /// Takes out the earliest entry if it is for exactly this time.
+    pub(super) fn pop_at(&mut self, at: Instant) -> Option<PeerId> {
+        (self.next()? == at).then(|| self.pop_due(at))?
+    }
+
     /// Takes out a peer whose time has come.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<PeerId> {
         if self.next()? > now {

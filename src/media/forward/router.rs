@@ -560,7 +560,7 @@ impl Router {
 
     /// Does what is due: feedback, retries, reports, selection.
     pub fn handle_timeout<W: Wire>(&mut self, now: Instant, wire: &mut W) {
-        self.run_timers(now, wire);
+        self.run_timers(now, now, wire);
     }
 
     /// When `handle_timeout` wants to be called; `None`: nothing pending. May lie in the past after

@@ -269,7 +269,7 @@ impl IceAgent {
         from: Path,
         bytes: &[u8],
     ) -> Result<Option<IceChange>, Discard> {
-        let request = Request::parse(bytes)?;
+        let mut request = Request::parse(bytes)?;
         let (ours, theirs) = request.username().ok_or(Discard::Malformed)?;
         let generation = self.local.iter().position(|local| local.ufrag == ours);
         let generation = generation.ok_or(Discard::UnknownPeer)?;

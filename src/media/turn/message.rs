@@ -142,7 +142,7 @@ impl TurnMessage {
         key.filter(|key| {
             self.signed
                 .as_ref()
-                .is_some_and(|signed| is_signed_with(signed, key))
+                .is_some_and(|signed| is_signed_with(&mut signed.clone(), key))
         })
         .ok_or(TurnError::BadCredentials)
     }

@@ -26,9 +26,16 @@ const LEAVES_MAX: usize = 256;
 pub async fn watch(node: NodeId, group: Group, hub: Hub, timeout: Duration, metrics: Arc<Metrics>) {
     let mut orphans = Orphans::new(node, timeout);
     let mut look = beat(LOOK_INTERVAL);
+    let mut seen = None;
     loop {
         look.tick().await;
-        let mut due = orphans.look(Instant::now(), &group.state(), |room, sid| {
+        // Only a change of the state or the end of a session makes an orphan.
+        let state = group.state();
+        let present = (state.revision, hub.sessions_ended());
+        if seen.replace(present) == Some(present) && orphans.count() == 0 {
+            continue;
+        }
+        let mut due = orphans.look(Instant::now(), &state, |room, sid| {
             hub.has_session(room, sid)
         });
         let count = i64::try_from(orphans.count()).unwrap_or(i64::MAX);

@@ -10,9 +10,10 @@ use flotilla_media::path::{Path, PathKind};
 
 use crate::udp::Socket;
 
-/// The pause between reads while few reports come. An engine with tracks wakes up as often for its own
-/// timers, so a report waits for one and a half of these at most.
+/// The pause between reads while few reports come. A shard that forwards media reads with each of its engine's ticks.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// After this time any wake-up reads. An engine with tracks ticks every 50 ms, so a report waits for 125 ms at most.
+const OVERDUE: Duration = Duration::from_millis(75);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Reports in one read that halve the pause. The kernel's default buffer holds some hundreds.
 const MANY: usize = 64;
@@ -81,9 +82,10 @@ impl Pace {
         now < self.haste_until
     }
 
-    /// Whether a shard that is awake reads now. From half of the pause on, or it would often wait for two.
+    /// Whether a shard that is awake reads now. With a timer, that is from half of the pause on, to spare the timer.
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        now >= self.read_at + self.pause / 2
+        let has_timer = self.deadline().is_some();
+        now >= self.read_at + if has_timer { self.pause / 2 } else { OVERDUE }
     }
 
     /// When the shard has to wake up for a read; `None`: it reads when it next wakes up.
@@ -117,7 +119,7 @@ mod tests {
         for per_second in [100, 5_000, 50_000, 100] {
             let mut count = 0;
             for _ in 0..10 {
-                let next = pace.deadline().unwrap_or(now + PAUSE_MAX);
+                let next = pace.deadline().unwrap_or(now + OVERDUE);
                 count = ((next - now) * per_second).as_secs() as usize;
                 now = next;
                 assert!(pace.is_due(now));

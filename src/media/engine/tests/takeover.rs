@@ -678,6 +678,24 @@ fn checkpoints_come_with_news_and_as_long_as_packets_do() {
 }
 
 #[test]
+fn ticks_and_checkpoints_need_no_timer_while_media_flows() {
+    let mut call = Call::new(Kinds::V1);
+    call.play(0..100);
+    let counts = |world: &World| {
+        let checkpoints = world.happened(|event| matches!(event, Event::Checkpoint { .. }));
+        (world.timeouts, checkpoints)
+    };
+    let before = counts(&call.world);
+    call.play(100..350);
+    let flowing = counts(&call.world);
+    assert!(flowing.0 - before.0 < 10, "{before:?}, {flowing:?}");
+    assert!(flowing.1 - before.1 >= 5, "{before:?}, {flowing:?}");
+    call.world.run(Duration::from_secs(5));
+    let silent = counts(&call.world);
+    assert!(silent.0 - flowing.0 >= 99, "{flowing:?}, {silent:?}");
+}
+
+#[test]
 fn a_rollover_is_told_at_once() {
     let mut call = Call::new(Kinds::V1);
     let (mid, ssrc, _) = call.kinds.names();

@@ -59,6 +59,8 @@ pub(super) struct World {
     pub(super) events: Vec<(usize, Event)>,
     /// When each of them happened.
     happened_at: Vec<Instant>,
+    /// How often an engine's deadline has come.
+    pub(super) timeouts: usize,
     /// Datagrams between engines that are still lost on purpose.
     pub(super) relay_losses: usize,
     /// Engines that send and hear nothing any more.
@@ -107,6 +109,7 @@ impl World {
             wire: VecDeque::new(),
             events: Vec::new(),
             happened_at: Vec::new(),
+            timeouts: 0,
             relay_losses: 0,
             dead: Vec::new(),
             moved: BTreeMap::new(),
@@ -336,6 +339,7 @@ impl World {
             }
             if engine.deadline().is_some_and(|at| at <= self.now) {
                 engine.handle_timeout(self.now);
+                self.timeouts += 1;
             }
         }
         self.flush();
@@ -345,7 +349,11 @@ impl World {
         let due = self.now + DELAY;
         for (index, engine) in self.engines.iter_mut().enumerate() {
             let from = engine_address(index);
+            let has_media = engine.has_media_waiting();
             assert!(engine.forward(), "a few clients' packets fit");
+            if has_media {
+                engine.tick_early(self.now);
+            }
             let transmits = engine.transmits();
             for datagram in transmits.datagrams() {
                 let bytes = transmits.bytes(datagram);

@@ -103,10 +103,22 @@ fn take_due(at: &mut Instant, now: Instant, interval: Duration) -> bool {
 }
 
 impl Router {
-    pub(super) fn run_timers<W: Wire>(&mut self, now: Instant, wire: &mut W) {
-        let is_tick = now >= self.timers.tick;
+    /// When the next tick is due.
+    #[must_use]
+    pub fn next_tick(&self) -> Instant {
+        self.timers.tick
+    }
+
+    /// Does what is due, and the work of the next tick even if that is not.
+    pub fn tick_early<W: Wire>(&mut self, now: Instant, wire: &mut W) {
+        self.run_timers(now, now.max(self.timers.tick), wire);
+    }
+
+    /// A tick runs if it is due by `ticks_until`.
+    pub(super) fn run_timers<W: Wire>(&mut self, now: Instant, ticks_until: Instant, wire: &mut W) {
+        let is_tick = ticks_until >= self.timers.tick;
         if is_tick {
-            self.timers.tick = last_tick(self.epoch, now) + TICK;
+            self.timers.tick = last_tick(self.epoch, ticks_until) + TICK;
         }
         let is_hurried = self.timers.hurry && now >= self.timers.last + HURRY_PAUSE;
         if is_tick || is_hurried {

@@ -75,13 +75,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Message, Discard> {
 }
 
 /// Whether a message has the right HMAC-SHA1 (RFC 8489 §14.5).
-pub(crate) fn is_signed_with(message: &Message, key: &[u8]) -> bool {
-    // Checking rewrites the length field in place and needs its own copy.
-    let check = || MessageIntegrity::check(&mut message.clone(), key, CRYPTO).is_ok();
-    message
-        .get(ATTR_MESSAGE_INTEGRITY)
-        .is_ok_and(|hmac| hmac.len() == 20)
-        && contain("stun", check) == Ok(true)
+///
+/// The check rewrites the message's length field, and restores it.
+pub(crate) fn is_signed_with(message: &mut Message, key: &[u8]) -> bool {
+    let mut attributes = message.attributes.0.iter();
+    let hmac = attributes.find(|attribute| attribute.typ == ATTR_MESSAGE_INTEGRITY);
+    let has_hmac = hmac.is_some_and(|hmac| hmac.value.len() == 20);
+    let check = || MessageIntegrity::check(message, key, CRYPTO).is_ok();
+    has_hmac && contain("stun", check) == Ok(true)
 }
 
 /// What a signed request is.
@@ -139,8 +140,8 @@ impl Request {
     }
 
     /// Checks the signature, then says what the request is.
-    pub(super) fn verify(&self, pwd: &str) -> Result<Verdict, Discard> {
-        if !is_signed_with(&self.message, pwd.as_bytes()) {
+    pub(super) fn verify(&mut self, pwd: &str) -> Result<Verdict, Discard> {
+        if !is_signed_with(&mut self.message, pwd.as_bytes()) {
             return Err(Discard::StunRefused);
         }
 
@@ -185,7 +186,7 @@ impl Request {
             ip: from.ip(),
             port: from.port(),
         };
-        self.answer(BINDING_SUCCESS, vec![Box::new(mapped)], pwd)
+        self.answer(BINDING_SUCCESS, &[&mapped], pwd)
     }
 
     /// The answer to a client that must take the controlling role.
@@ -194,7 +195,7 @@ impl Request {
             code: CODE_ROLE_CONFLICT,
             reason: b"Role Conflict".to_vec(),
         };
-        self.answer(BINDING_ERROR, vec![Box::new(error)], pwd)
+        self.answer(BINDING_ERROR, &[&error], pwd)
     }
 
     /// The answer that names what was not understood.
@@ -209,28 +210,26 @@ impl Request {
             reason,
         };
         let unknown = UnknownAttributes(unknown);
-        self.answer(BINDING_ERROR, vec![Box::new(error), Box::new(unknown)], pwd)
+        self.answer(BINDING_ERROR, &[&error, &unknown], pwd)
     }
 
     fn answer(
         &self,
         typ: MessageType,
-        attributes: Vec<Box<dyn Setter>>,
+        attributes: &[&dyn Setter],
         pwd: &str,
     ) -> Result<Bytes, Discard> {
         let signature =
             MessageIntegrity::new_short_term_integrity_with_provider(pwd.to_owned(), CRYPTO);
-        let mut setters: Vec<Box<dyn Setter + '_>> =
-            vec![Box::new(self.message.transaction_id), Box::new(typ)];
-        setters.extend(
-            attributes
-                .into_iter()
-                .map(|attribute| attribute as Box<dyn Setter>),
-        );
-        setters.push(Box::new(signature));
-        setters.push(Box::new(FINGERPRINT));
         let mut message = Message::new();
-        message.build(&setters).map_err(|_| Discard::StunRefused)?;
+        (message.typ, message.transaction_id) = (typ, self.message.transaction_id);
+        message.write_header();
+        let last: [&dyn Setter; 2] = [&signature, &FINGERPRINT];
+        for setter in attributes.iter().chain(&last) {
+            setter
+                .add_to(&mut message)
+                .map_err(|_| Discard::StunRefused)?;
+        }
         Ok(Bytes::from(message.raw))
     }
 }
