@@ -287,13 +287,14 @@ struct Task {
 }
 
 impl Task {
-    fn spawn(self, outlet: Outlet) {
+    fn spawn(mut self, outlet: Outlet) {
         let (sid, room) = (self.session.sid(), self.session.room());
         let span = tracing::info_span!("session", participant = %sid, room = %room);
-        tokio::spawn(self.run(outlet).instrument(span));
+        // A future that took the task by value would hold it twice.
+        tokio::spawn(async move { self.run(outlet).await }.instrument(span));
     }
 
-    async fn run(mut self, mut outlet: Outlet) {
+    async fn run(&mut self, mut outlet: Outlet) {
         let node = self.node.clone();
         let (room, sid, identity) = (
             self.session.room().clone(),

@@ -21,8 +21,9 @@ use crate::peer::passage::{JUMP, SentStream};
 use crate::receive::report::{SenderClock, to_ticks};
 use crate::receive::ring::{Ring, Stored};
 use crate::receive::stream::Stream;
+use crate::rtp::rtcp::{SenderInfo, Writer};
 use crate::rtp::sequence::{distance_32, extend_16};
-use crate::send::report::Reports;
+use crate::send::report::{REPORT_INTERVAL, Reports};
 use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};
 
@@ -409,6 +410,30 @@ impl Subscription {
         } else {
             &self.cold.other
         }
+    }
+
+    /// Tells the subscriber the publisher's clock in its own stream's numbers (RFC 3550 §6.4.1).
+    /// `stream` is the forwarded one. Nothing is sent before that has a clock.
+    pub fn send_report<W: Wire>(&mut self, now: Instant, stream: &Stream, wire: &mut W) {
+        let is_current = stream.generation == self.generation();
+        let clock = stream.clock.as_ref().filter(|_| is_current);
+        let Some((clock, ssrc)) = clock.zip(self.ssrc()) else {
+            return;
+        };
+        self.report_at = Some(now + REPORT_INTERVAL);
+        let (ntp, rtp) = clock.at(now, stream.clock_rate);
+        let info = SenderInfo {
+            ntp,
+            rtp: self.timestamp_of(rtp),
+            packets: self.packets as u32,
+            bytes: self.bytes as u32,
+        };
+        self.cold.reports.sent(now, ntp);
+        wire.send_rtcp(self.peer, |buffer| {
+            let mut writer = Writer::new(buffer);
+            writer.sender_report(ssrc, &info, &[]);
+            writer.len()
+        });
     }
 
     /// For a track that is muted before its first packet: clients like LiveKit's for Go show it only

@@ -34,6 +34,8 @@ const SILENT_AFTER: Duration = Duration::from_millis(1_200);
 const LOWER_AFTER: Duration = Duration::from_secs(5);
 /// A relay whose receiver says nothing for so long stops.
 pub const RELAY_SILENT_AFTER: Duration = Duration::from_secs(3);
+/// How long a sender report that is due waits for a frame of its stream.
+const REPORT_GRACE: Duration = Duration::from_millis(100);
 /// Packets of a track that wait for [`Track::fan_out`]: more than a frame usually has, and far fewer
 /// than a ring holds.
 pub const WAITING_MAX: usize = 32;
@@ -421,6 +423,7 @@ impl Track {
         let layers = (self.waiting.iter()).fold(0, |bits, waiting| bits | 1 << waiting.layer);
         let has_late = self.waiting.iter().any(|waiting| waiting.is_late);
         let is_served = |one: &Subscription| has_late || one.layers() & layers != 0;
+        let arrived = packets.iter().flatten().map(|one| one.stored.arrived).max();
         for at in from..self.subscriptions.len() {
             if wire.is_full() {
                 self.resume = Some(self.subscriptions[at].peer);
@@ -433,10 +436,23 @@ impl Track {
             }
             let frame = packets.iter().zip(&self.waiting);
             let frame = frame.filter_map(|(packet, waiting)| Some((waiting, packet.as_ref()?)));
-            let outlet = &mut wire.outlet(subscription.peer);
-            if serve(subscription, frame, &self.layers, epoch, outlet) {
+            let peer = subscription.peer;
+            let is_first = serve(
+                subscription,
+                frame,
+                &self.layers,
+                epoch,
+                &mut wire.outlet(peer),
+            );
+            // Behind a frame, a report leaves in the same GSO message.
+            if let Some((due, now)) = subscription.report_at.zip(arrived)
+                && due <= now
+            {
+                send_report(subscription, &self.layers, now, wire);
+            }
+            if is_first {
                 events.push_back(Event::SubscriptionStarted {
-                    peer: subscription.peer,
+                    peer,
                     track: self.sid.clone(),
                 });
             }
@@ -444,6 +460,18 @@ impl Track {
         self.resume = None;
         self.waiting.clear();
         true
+    }
+
+    /// Sends each subscription's first sender report, and those that no frame has taken along in time.
+    pub fn send_overdue_reports<W: Wire>(&mut self, now: Instant, wire: &mut W) {
+        for subscription in &mut self.subscriptions {
+            if subscription
+                .report_at
+                .is_none_or(|at| at + REPORT_GRACE <= now)
+            {
+                send_report(subscription, &self.layers, now, wire);
+            }
+        }
     }
 
     fn fan_out_to_all<W: Wire>(
@@ -646,6 +674,17 @@ fn serve<'p>(
         }
     }
     is_first
+}
+
+fn send_report<W: Wire>(
+    subscription: &mut Subscription,
+    layers: &[Layer],
+    now: Instant,
+    wire: &mut W,
+) {
+    if let Some(layer) = layers.get(usize::from(subscription.layer())) {
+        subscription.send_report(now, &layer.stream, wire);
+    }
 }
 
 /// A wire that is never full.

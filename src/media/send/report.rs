@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::rtp::rtcp::ReportBlock;
 
+/// Time between reception reports to publishers, and between sender reports to subscribers.
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Reports remembered for the round trip.
 const REMEMBERED: usize = 8;
 

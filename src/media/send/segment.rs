@@ -5,6 +5,8 @@
 //! function of segment, template and stored packet. So a packet asked for again is rebuilt bit by
 //! bit from the shared ring, and nothing per packet is kept per subscriber.
 
+use std::collections::VecDeque;
+
 use crate::receive::ring::Stored;
 
 /// Segments remembered behind the current one. Switches are seconds apart and padding comes in
@@ -96,38 +98,31 @@ impl Segment {
 }
 
 /// Past segments of a subscription, newest last; the oldest is forgotten.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct History {
-    segments: [Segment; HISTORY],
-    next: usize,
-}
-
-impl Default for History {
-    fn default() -> Self {
-        Self {
-            segments: [Segment::nothing(); HISTORY],
-            next: 0,
-        }
-    }
+    /// Grows on demand: most subscriptions switch rarely.
+    segments: VecDeque<Segment>,
 }
 
 impl History {
     /// Remembers a segment that ended.
     pub fn push(&mut self, segment: Segment) {
-        if segment.is_something() {
-            self.segments[self.next % HISTORY] = segment;
-            self.next += 1;
+        if !segment.is_something() {
+            return;
         }
+        if self.segments.len() == HISTORY {
+            self.segments.pop_front();
+        }
+        self.segments.push_back(segment);
     }
 
     /// Forgets everything: nothing sent before can be rebuilt.
     pub fn clear(&mut self) {
-        self.segments = [Segment::nothing(); HISTORY];
+        self.segments.clear();
     }
 
     fn newest_first(&self) -> impl Iterator<Item = &Segment> {
-        let (after, before) = self.segments.split_at(self.next % HISTORY);
-        after.iter().rev().chain(before.iter().rev())
+        self.segments.iter().rev()
     }
 
     /// Segment that a received packet belongs to.

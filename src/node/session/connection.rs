@@ -192,16 +192,16 @@ impl ConnectionIds {
         let (outgoing, responses) = mpsc::channel(OUTGOING_MAX);
         let unread = Unread::new(&config);
         let of_pump = unread.clone();
+        let mut pump = Pump {
+            id,
+            socket,
+            codec: Codec::new(config.message_bytes_max),
+            inbox,
+            config,
+            unread: unread.clone(),
+            quiet_from: None,
+        };
         tokio::spawn(async move {
-            let mut pump = Pump {
-                id,
-                socket,
-                codec: Codec::new(config.message_bytes_max),
-                inbox,
-                config,
-                unread: of_pump.clone(),
-                quiet_from: None,
-            };
             let ended = tokio::select! {
                 reason = pump.run(responses) => Some(reason),
                 () = of_pump.cut.notified() => None,

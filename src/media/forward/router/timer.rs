@@ -20,16 +20,15 @@ use crate::receive::nack::MISSING_MAX;
 use crate::relay::message::{
     Clock, IN_HASTE, Status, WANTS_MAX, Want, write_nack, write_status, write_wants,
 };
-use crate::rtp::rtcp::{REPORT_BLOCKS_MAX, ReportBlock, SenderInfo, Writer};
+use crate::rtp::rtcp::{REPORT_BLOCKS_MAX, ReportBlock, Writer};
 use crate::send::congestion::Advice;
+use crate::send::report::REPORT_INTERVAL;
 use crate::stats::TrackSource;
 use crate::tick::{TICK, last_tick};
 
 /// Least time between two runs, however much hurries: one run covers many changes, and no client can
 /// make it the router's main work.
 const HURRY_PAUSE: Duration = Duration::from_millis(3);
-/// Time between reception reports to publishers, and between sender reports to subscribers.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between updates of loudness.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(300);
 /// Time between judgements of subscribers' paths.
@@ -133,7 +132,9 @@ impl Router {
             self.send_blanks(now, wire);
             self.send_arrivals(wire);
             self.send_reception_reports(now, wire);
-            self.send_sender_reports(now, wire);
+            for (_, track) in &mut self.tracks {
+                track.send_overdue_reports(now, wire);
+            }
             for link in self.links.values_mut() {
                 link.ping(now, wire);
             }
@@ -338,40 +339,6 @@ impl Router {
                 }
                 writer.len()
             });
-        }
-    }
-
-    /// Tells subscribers the publisher's clock in their stream's numbers.
-    fn send_sender_reports<W: Wire>(&mut self, now: Instant, wire: &mut W) {
-        for (_, track) in &mut self.tracks {
-            for subscription in &mut track.subscriptions {
-                let layer = track.layers.get(usize::from(subscription.layer()));
-                let Some(stream) = layer.map(|layer| &layer.stream) else {
-                    continue;
-                };
-                let is_due = subscription.report_at.is_none_or(|at| at <= now)
-                    && stream.generation == subscription.generation();
-                let Some(clock) = stream.clock.as_ref().filter(|_| is_due) else {
-                    continue;
-                };
-                let Some(ssrc) = subscription.ssrc() else {
-                    continue;
-                };
-                subscription.report_at = Some(now + REPORT_INTERVAL);
-                let (ntp, rtp) = clock.at(now, stream.clock_rate);
-                let info = SenderInfo {
-                    ntp,
-                    rtp: subscription.timestamp_of(rtp),
-                    packets: subscription.packets as u32,
-                    bytes: subscription.bytes as u32,
-                };
-                subscription.cold.reports.sent(now, ntp);
-                wire.send_rtcp(subscription.peer, |buffer| {
-                    let mut writer = Writer::new(buffer);
-                    writer.sender_report(ssrc, &info, &[]);
-                    writer.len()
-                });
-            }
         }
     }
 

@@ -46,6 +46,21 @@ fn a_wire_that_is_full_again_and_again_loses_and_repeats_nothing() {
 }
 
 #[test]
+fn sender_reports_follow_a_frame_and_go_on_without_frames() {
+    let mut world = world(None);
+    world.run_ms(5_500);
+    let subscriber = world.subscriber(2);
+    let reports = subscriber.sender_reports.len();
+    assert!(reports >= 5, "{reports}");
+    for (at, _) in &subscriber.sender_reports[1..] {
+        assert!(subscriber.arrived.iter().any(|(packet, _)| packet == at));
+    }
+    world.publishers.clear();
+    world.run_ms(2_400);
+    assert_eq!(world.subscriber(2).sender_reports.len(), reports + 2);
+}
+
+#[test]
 fn a_subscriber_that_leaves_in_the_middle_holds_nobody_up() {
     let mut world = world(Some(1));
     world.run_ms(1_000);
