@@ -476,6 +476,10 @@ impl Rooms {
                     .get(name)
                     .and_then(|room| room.participants.get(&participant.identity));
                 let former = former.unwrap_or(participant);
+                if !is_here && participant.home != former.home {
+                    self.checkpoints
+                        .note_other_home(&participant.sid, participant.epoch);
+                }
                 if former.presence.rejoins < participant.presence.rejoins {
                     self.replay_rejoined(now, name, participant, age(wall, self.log_time));
                 } else {

@@ -281,9 +281,17 @@ pub struct Held {
     pub passed_at: [Option<Instant>; 2],
     /// Since when this node is neither the participant's home nor among its keepers.
     unneeded_since: Option<Instant>,
+    /// The last epoch at which another node may have served the participant.
+    served_elsewhere_at: Epoch,
 }
 
 impl Held {
+    /// Whether a later home may have continued from these parts. It has then used the SRTP indices that follow them.
+    #[must_use]
+    pub fn is_superseded(&self) -> bool {
+        self.epoch < self.served_elsewhere_at
+    }
+
     fn put(&mut self, now: Instant, checkpoint: proto::Checkpoint) {
         let epoch = Epoch(checkpoint.epoch);
         if epoch < self.epoch {
@@ -294,6 +302,7 @@ impl Held {
             let keepsake = std::mem::take(&mut self.keepsake);
             *self = Self {
                 keepsake,
+                served_elsewhere_at: self.served_elsewhere_at,
                 ..Self::default()
             };
         }
@@ -400,19 +409,29 @@ impl Checkpoints {
         self.lock().held.get(sid).cloned()
     }
 
+    /// Another node is the participant's home since this epoch.
+    pub fn note_other_home(&self, sid: &ParticipantSid, epoch: Epoch) {
+        if let Some(held) = self.lock().held.get_mut(sid) {
+            held.served_elsewhere_at = epoch;
+        }
+    }
+
     /// The participant left.
     pub fn forget(&self, sid: &ParticipantSid) {
         self.lock().held.remove(sid);
     }
 
-    /// Keeps only those whose participants are there, after events were lost.
+    /// Keeps only those whose participants are there, after events were lost. Any node may have served them meanwhile.
     pub fn retain_present(&self, state: &State) {
-        let present: HashSet<&ParticipantSid> = state
-            .rooms
-            .values()
-            .flat_map(|room| room.participants.values().map(|p| &p.sid))
+        let rooms = state.rooms.values();
+        let present: HashMap<&ParticipantSid, Epoch> = rooms
+            .flat_map(|room| room.participants.values().map(|one| (&one.sid, one.epoch)))
             .collect();
-        self.lock().held.retain(|sid, _| present.contains(sid));
+        self.lock().held.retain(|sid, held| {
+            let epoch = present.get(sid);
+            held.served_elsewhere_at = epoch.copied().unwrap_or_default();
+            epoch.is_some()
+        });
     }
 
     /// How many sessions parts are held of.

@@ -279,7 +279,7 @@ impl Sessions {
         let Some(held) = self.hub.checkpoints().get(sid) else {
             return Vec::new();
         };
-        if held.epoch >= participant.epoch {
+        if held.epoch >= participant.epoch || held.is_superseded() {
             return Vec::new();
         }
         let parts = [Target::Publisher, Target::Subscriber]
