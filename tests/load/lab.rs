@@ -78,7 +78,7 @@ struct Kind {
     certificate: PathBuf,
 }
 
-/// Runs every figure and prints the table.
+/// Runs every figure and prints the table. A scene that fails is reported after the table, so the others are not lost.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     ensure!(
         fs::metadata("/proc/self/ns/net").is_ok() && is_root(),
@@ -86,13 +86,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     );
     let folder = tempfile::tempdir()?;
     let mut table = Table::default();
+    let mut failures = Vec::new();
     println!("{}", Figure::HEAD);
     for scene in &arguments.scenes {
         let mut kinds = kinds(arguments, scene.access(), folder.path())?;
         if arguments.livekit_video_only && matches!(scene, Scene::Audio(_)) {
             kinds.retain(|kind| kind.name != LIVEKIT);
         }
-        measure(arguments, &kinds, *scene, &mut table)?;
+        if let Err(error) = measure(arguments, &kinds, *scene, &mut table) {
+            failures.push(format!("{scene}: {error:#}"));
+        }
     }
     let kinds = kinds(arguments, Access::Udp, folder.path())?;
     let builds = kinds.iter().filter(|kind| kind.name != LIVEKIT);
@@ -101,6 +104,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         idle::measure(&mut table, &builds, arguments.idle)?;
     }
     print!("{table}");
+    ensure!(
+        failures.is_empty(),
+        "scenes failed: {}",
+        failures.join("; ")
+    );
     Ok(())
 }
 
