@@ -15,14 +15,17 @@ SECURE_URLS = ["wss://node1.test", "wss://node2.test"]
 PLAIN_URLS = ["ws://node1.test:7880", "ws://node2.test:7880"]
 PATHS = ["udp", "tcp", "turn-udp", "turn-tcp", "turn-tls"]
 # STUN's magic cookie is at byte 4 of plain TURN, and at byte 6 of ICE over TCP.
-PLAIN = "; ".join(f"tcp dport 443 @ih,{bit},32 0x2112a442 drop" for bit in (32, 48))
+PLAIN_TURN, ICE_TCP = (f"tcp dport 443 @ih,{bit},32 0x2112a442" for bit in (32, 48))
+# libwebrtc makes its TCP candidates 50 ms after it asks for relays, and makes none if a relay connects first.
+# So TURN and TLS lose their first segment, which the kernel repeats after 200 ms.
+LATE_RELAYS = f"{ICE_TCP} ct mark set 1; tcp dport 443 tcp flags psh ct mark 0 ct mark set 1 drop"
 # The firewall's rules, and the path that they leave as the best.
 NETWORKS = {
     "nat": ("meta nfproto ipv6 meta l4proto udp drop", "udp"),
     "ipv6-only": ("accept", "udp"),
-    "no-udp": ("meta l4proto udp drop", "tcp"),
-    "tcp-443": ("tcp dport 443 accept; drop", "tcp"),
-    "tls-443": (f"{PLAIN}; tcp dport 443 accept; drop", "turn-tls"),
+    "no-udp": (f"{LATE_RELAYS}; meta l4proto udp drop", "tcp"),
+    "tcp-443": (f"{LATE_RELAYS}; tcp dport 443 accept; drop", "tcp"),
+    "tls-443": (f"{PLAIN_TURN} drop; {ICE_TCP} drop; tcp dport 443 accept; drop", "turn-tls"),
     # TCP 443 is closed, because a busy Chromium can reach TURN over TLS first and then stays there.
     "udp-443": ("udp dport 443 accept; tcp dport 7880 accept; drop", "turn-udp"),
 }
@@ -49,7 +52,7 @@ def test_a_call_connects(networks, program, network):  # noqa: F811
 
         # Go and Firefox keep the first path that they choose, and a busy machine can make that a worse one.
         fitting = set(PATHS[PATHS.index(best) :]) if sdk in ("go", "firefox") else {best}
-        await until(lambda: set() < kinds() <= fitting, 20, f"{sdk} is on one of {fitting}")
+        await until(lambda: set() < kinds() <= fitting, 20, f"{sdk} moves from {kinds()} to one of {fitting}")
         print(f"{network}: {sdk} joined and published after {took:.0f} ms on {kinds()}")
 
     async def agents(inside):
