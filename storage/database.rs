@@ -281,8 +281,8 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
     let tree = loop {
         match open() {
             Ok(tree) => break tree,
-            // The folder is locked by us, so this can only be a thread of a database that was just
-            // closed and has not let go of its file yet.
+            // The folder is locked by us, so this lock belongs to a database that was just closed.
+            // One of its threads, or a child process before `exec`, still has the file open.
             Err(reason) if reason.contains("could not acquire lock") => {
                 if began.elapsed() > LET_GO {
                     return Err(refused(reason));

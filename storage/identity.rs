@@ -91,9 +91,22 @@ pub(crate) fn failed(
     move |source| OpenError::Io { what, path, source }
 }
 
-/// Makes the folder if needed and takes its lock. The lock lasts as long as the returned file. Nobody
-/// shares a simulated disk, so there it is not locked.
-pub(crate) fn lock(layout: &Layout) -> Result<Option<File>, OpenError> {
+/// The exclusive lock of a data folder. Dropping it frees the folder at once.
+#[derive(Debug)]
+pub(crate) struct FolderLock(File);
+
+impl Drop for FolderLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process has a copy of the descriptor until it calls `exec`.
+        // The kernel keeps the lock while any copy is open, see flock(2).
+        if let Err(error) = self.0.unlock() {
+            tracing::warn!(%error, "cannot unlock the data folder");
+        }
+    }
+}
+
+/// Makes the folder if needed and takes its lock. A simulated disk is not shared, so it has no lock.
+pub(crate) fn lock(layout: &Layout) -> Result<Option<FolderLock>, OpenError> {
     if layout.disk.is_simulated() {
         let made = layout.disk.create_folder(&layout.root);
         made.map_err(failed("cannot create", &layout.root))?;
@@ -137,10 +150,12 @@ pub(crate) fn lock(layout: &Layout) -> Result<Option<File>, OpenError> {
         }
         Err(TryLockError::Error(source)) => return Err(failed("cannot lock", &path)(source)),
     }
+    let held = FolderLock(file);
+    let mut file = &held.0;
     file.set_len(0)
         .and_then(|()| write!(file, "process {}", std::process::id()))
         .map_err(failed("cannot write", &path))?;
-    Ok(Some(file))
+    Ok(Some(held))
 }
 
 /// Makes the names of the folder and of those above it durable.
@@ -379,5 +394,17 @@ mod tests {
         assert_eq!(holder, format!("process {}", std::process::id()));
         drop(held);
         lock(&layout).expect("a free folder");
+    }
+
+    #[test]
+    fn an_inherited_descriptor_does_not_keep_the_folder_locked() {
+        let (_folder, layout) = layout();
+        let held = lock(&layout).expect("a free folder").expect("a real disk");
+        // `dup` shares the lock in the same way as `fork`.
+        let inherited = held.0.try_clone().expect("a second descriptor");
+        drop(held);
+        let _next = lock(&layout).expect("a free folder");
+        drop(inherited);
+        assert!(matches!(lock(&layout), Err(OpenError::Locked { .. })));
     }
 }

@@ -32,7 +32,6 @@ mod tree;
 mod writer;
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -47,7 +46,7 @@ use crate::disk::Disk;
 use crate::fault::HealthCell;
 pub use crate::fault::{Damage, Fault, Health, OpenError, Problem};
 pub use crate::identity::Identity;
-use crate::identity::{Known, Layout};
+use crate::identity::{FolderLock, Known, Layout};
 use crate::journal::Journal;
 use crate::keys::GroupId;
 pub use crate::log::LogStore;
@@ -74,7 +73,7 @@ pub(crate) struct Inner {
     /// The read side; `None` once closed.
     tree: RwLock<Option<Tree>>,
     /// What ends with the store: the thread, and the lock of the folder. Taken by whoever closes.
-    ending: Mutex<Option<(Hands, Option<File>)>>,
+    ending: Mutex<Option<(Hands, Option<FolderLock>)>>,
     /// Who writes under simulation; `None` for a thread.
     #[cfg(feature = "simulation")]
     here: Option<Arc<Mutex<Writer>>>,
