@@ -2,7 +2,7 @@
 //! tokens, connections that only publish, and two development nodes side by side.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,7 +12,7 @@ use livekit_protocol as proto;
 use prost::Message as _;
 use serde_json::{Value, json};
 use testkit::client::{Client, Options};
-use testkit::cluster::{Cluster, binary, wait};
+use testkit::cluster::{Cluster, binary, free_tcp, wait};
 use testkit::{room_service, token};
 
 /// With two cores for everything, tests included, a step may be late by this much.
@@ -261,17 +261,11 @@ impl Drop for Running {
     }
 }
 
-fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?
-        .local_addr()?
-        .port())
-}
-
 #[test]
 fn two_development_nodes_run_side_by_side() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let (data, file) = (folder.path().join("data"), folder.path().join("dev.yaml"));
-    let ports: Vec<u16> = (0..5).map(|_| free_port()).collect::<Result<_>>()?;
+    let ports: Vec<u16> = (0..5).map(|_| free_tcp()).collect::<Result<_>>()?;
     let text = json!({
         "port": ports[0],
         "rtc": { "udp_port": 0 },
