@@ -388,6 +388,7 @@ impl Sctp {
             return;
         };
         let channels = continuation.channels().to_vec();
+        self.ledger.clear_pending_skips();
         let former = self.current.replace(session);
         let others = std::mem::take(&mut self.pending);
         for other in others.into_iter().chain(former) {

@@ -15,6 +15,10 @@ use super::wire::{
 
 /// Streams whose sequence numbers are kept: a client has three channels.
 const STREAMS_MAX: usize = 16;
+/// The stream id that no data channel has (RFC 8832 §3).
+pub(super) const NO_STREAM: u16 = u16::MAX;
+/// Most skips of earlier nodes that a node repeats. They share one packet, with up to 20 bytes each.
+pub(super) const PENDING_SKIPS_MAX: u16 = 8;
 /// Handshakes that may be under way at once.
 const HANDSHAKES_MAX: usize = 4;
 /// Where INIT and INIT ACK have their parameters.
@@ -42,7 +46,8 @@ pub(in crate::peer) struct Standing {
     pub(super) acknowledged: u32,
     /// Number of our next RE-CONFIG request.
     pub(super) next_request: u32,
-    /// Next sequence number of each of our streams.
+    /// Next sequence number of each of our streams. The entry of [`NO_STREAM`] counts pending skips instead,
+    /// because former releases could not read a loan with another field here.
     pub(super) streams: Vec<(u16, u16)>,
 }
 
@@ -50,6 +55,21 @@ impl Standing {
     /// Whether it can be what this node wrote.
     pub(in crate::peer) const fn is_sane(&self) -> bool {
         self.our_tag != 0 && self.client_tag != 0 && self.streams.len() <= STREAMS_MAX
+    }
+
+    /// Whether another node can continue the association. If not, that node restarts it.
+    pub(super) fn can_continue(&self) -> bool {
+        self.skips && self.pending_skips() <= PENDING_SKIPS_MAX
+    }
+
+    /// How many nodes in a row sent a skip without seeing the client acknowledge it.
+    pub(super) fn pending_skips(&self) -> u16 {
+        self.next_ssn(NO_STREAM)
+    }
+
+    /// Counts a skip that is on its way to the client.
+    pub(super) fn add_pending_skip(&mut self) {
+        self.skip_ssn(NO_STREAM, self.pending_skips().saturating_add(1));
     }
 
     /// Next sequence number of a stream of ours.
@@ -107,6 +127,13 @@ impl Ledger {
     /// Goes on from another node's ledger.
     pub(super) fn resume(&mut self, standing: Standing) {
         self.standing = Some(standing);
+    }
+
+    /// The client has acknowledged this node's skip, and with it all earlier ones.
+    pub(super) fn clear_pending_skips(&mut self) {
+        if let Some(standing) = &mut self.standing {
+            standing.streams.retain(|(id, _)| *id != NO_STREAM);
+        }
     }
 
     /// Reads a packet of the client.

@@ -16,8 +16,8 @@ const SSN_SKIP: u16 = 1 << 14;
 pub(super) struct Outward {
     /// Our first TSN.
     start: u32,
-    /// The last one that the former node is known to have used.
-    former: u32,
+    /// Skips of earlier nodes that the client may have missed.
+    pending_skips: u16,
     tsn: u32,
     /// Number of the first message, on each stream that the client has.
     streams: Vec<(u16, u16)>,
@@ -31,7 +31,7 @@ impl Outward {
         let start = standing.sent.wrapping_add(TSN_SKIP);
         Self {
             start,
-            former: standing.sent,
+            pending_skips: standing.pending_skips(),
             tsn: start.wrapping_sub(initial),
             streams: ids
                 .map(|id| (id, standing.next_ssn(id).wrapping_add(SSN_SKIP)))
@@ -42,30 +42,42 @@ impl Outward {
 
     /// Marks in a ledger what is skipped.
     pub(super) fn skip(&self, standing: &mut Standing) {
-        standing.sent = self.start.wrapping_sub(1);
+        standing.sent = self.skipped_to(0);
+        standing.add_pending_skip();
         for (id, first) in &self.streams {
             standing.skip_ssn(*id, *first);
         }
     }
 
-    /// Tells the client to wait for nothing before our first TSN. The skip is made in two steps, as
-    /// the client may be as far behind the checkpoint as its window is large; and the last step is
-    /// there twice, since what is known already is acknowledged without delay.
+    /// Tells the client to wait for nothing before our first TSN.
+    ///
+    /// The first step leads to the last data that was sent, as the client may be a whole window behind.
+    /// Then each pending skip gets a step, because two skips together pass the limits of [`TSN_SKIP`] and [`SSN_SKIP`].
+    /// The client ignores steps that it has taken (RFC 3758 §3.6), and acknowledges them without delay.
+    /// That is why the last step is there twice.
     pub(super) fn write_skip(&self, packet: &mut Packet) {
-        packet.push(wire::FORWARD_TSN, &self.former.to_be_bytes());
-        let mut value = Vec::with_capacity(4 + 4 * self.streams.len());
-        value.extend_from_slice(&self.start.wrapping_sub(1).to_be_bytes());
-        for (id, first) in &self.streams {
-            value.extend_from_slice(&id.to_be_bytes());
-            value.extend_from_slice(&first.wrapping_sub(1).to_be_bytes());
+        let last_data = self.skipped_to(self.pending_skips + 1);
+        packet.push(wire::FORWARD_TSN, &last_data.to_be_bytes());
+        for back in (0..=self.pending_skips).rev().chain([0]) {
+            let mut value = self.skipped_to(back).to_be_bytes().to_vec();
+            for (id, first) in &self.streams {
+                let first = first.wrapping_sub(SSN_SKIP.wrapping_mul(back));
+                value.extend_from_slice(&id.to_be_bytes());
+                value.extend_from_slice(&first.wrapping_sub(1).to_be_bytes());
+            }
+            packet.push(wire::FORWARD_TSN, &value);
         }
-        packet.push(wire::FORWARD_TSN, &value);
-        packet.push(wire::FORWARD_TSN, &value);
+    }
+
+    /// The last used TSN, `back` skips before the end of ours. A node sends no data while its skip is pending.
+    fn skipped_to(&self, back: u16) -> u32 {
+        let skipped = u32::from(back) * (TSN_SKIP - 1);
+        self.start.wrapping_sub(1).wrapping_sub(skipped)
     }
 
     /// Where the client is that acknowledges this, compared to just behind the skip.
     pub(super) fn compare_to_skip(&self, cumulative: u32) -> Ordering {
-        let skipped = self.start.wrapping_sub(1);
+        let skipped = self.skipped_to(0);
         if cumulative == skipped {
             Ordering::Equal
         } else if wire::is_before(cumulative, skipped) {

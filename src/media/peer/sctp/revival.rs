@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
+use super::ledger::NO_STREAM;
 use super::{CHANNELS, Former, PEER, Sctp, Session, contain, transport_config};
 use crate::command::Channel;
 
@@ -17,8 +18,6 @@ use crate::command::Channel;
 const REPEAT_MIN: Duration = Duration::from_millis(150);
 /// From here on the library's own timer is as good.
 const REPEAT_MAX: Duration = Duration::from_secs(1);
-/// The stream id that means none.
-const NO_STREAM: u16 = u16::MAX;
 
 /// An association to begin, or being begun.
 pub(super) struct Revival {
@@ -95,7 +94,7 @@ impl Sctp {
     /// stood at the former node.
     pub(in crate::peer) fn revive(&mut self, channels: &[(Channel, u16)], former: Option<Former>) {
         self.revival = Some(Revival::new(channels));
-        self.resumable = former.filter(|former| former.standing.skips);
+        self.resumable = former.filter(|former| former.standing.can_continue());
     }
 
     /// Packets reach the client from now on: goes on with the association that waits for this, or

@@ -1,9 +1,12 @@
 //! An association continued by a server that knows only where it stood, against dcsctp. What the
 //! former server had received and not acknowledged, and what was on its way, must arrive here.
 
+use dcsctp::api::DcSctpSocket;
+
 use super::restart::{BINARY, Browser, DELAY, Link};
 use super::*;
 use crate::peer::sctp::continuation::Former;
+use crate::peer::sctp::ledger::PENDING_SKIPS_MAX;
 use crate::peer::sctp::packet;
 use crate::peer::sctp::wire;
 
@@ -241,6 +244,67 @@ fn a_lost_skip_is_repeated() {
     link.server.begin(link.now);
     link.run(Duration::from_millis(600), |link| link.opened.len() == 2);
     link.hear(0..5);
+    assert_eq!(link.browser.restarts, 0);
+}
+
+/// A server dies with messages in flight both ways. Then `servers` more die before their skips are acknowledged.
+/// The skips of the first `delivered` of them reach the client. Returns the link with the next server.
+fn after_unacknowledged_skips(servers: u16, delivered: u16) -> Link {
+    let mut link = Link::ready();
+    link.say(0..3);
+    for _ in 0..3 {
+        let message = Bytes::from_static(b"lost");
+        let sent = link.server.send(link.now, Channel::Reliable, message);
+        sent.expect("open");
+    }
+    link.flush();
+    for server in 0..servers {
+        link.kill(link.standing(), 0);
+        link.server.begin(link.now);
+        if server < delivered {
+            let skip = link.server.poll_transmit().expect("skips");
+            link.browser.socket.handle_input(&skip);
+        }
+    }
+    link.kill(link.standing(), 0);
+    link
+}
+
+#[test]
+fn skips_that_the_client_may_have_missed_are_repeated() {
+    for servers in 0..=PENDING_SKIPS_MAX {
+        for delivered in 0..=servers {
+            let mut link = after_unacknowledged_skips(servers, delivered);
+            link.accept();
+            link.hear(0..3);
+            link.received.clear();
+            link.talk();
+            assert_eq!(link.browser.restarts, 0, "{delivered} of {servers}");
+            assert_eq!(link.standing().pending_skips(), 0);
+        }
+    }
+}
+
+#[test]
+fn too_many_pending_skips_restart_the_association_at_once() {
+    let mut link = after_unacknowledged_skips(PENDING_SKIPS_MAX + 1, 0);
+    link.server.begin(link.now);
+    link.run(4 * DELAY, |link| link.opened.len() == 2);
+    link.settle();
+    link.talk();
+    assert_eq!(link.browser.restarts, 1);
+    assert_eq!(link.standing().pending_skips(), 0);
+}
+
+#[test]
+fn a_count_that_a_former_release_did_not_clear_does_no_harm() {
+    let mut link = Link::ready();
+    link.talk();
+    link.settle();
+    let mut standing = link.standing();
+    standing.add_pending_skip();
+    link.take_over(standing, 0, DELAY);
+    link.talk();
     assert_eq!(link.browser.restarts, 0);
 }
 
@@ -550,6 +614,9 @@ proptest! {
             link.browser.send(STREAM, BINARY, &[PROBE]);
             link.run_until(link.now + Duration::from_millis(250));
         }
+        let answer = Bytes::from_static(&[PROBE]);
+        link.server.send(link.now, Channel::Reliable, answer).expect("open");
+        link.run(PATIENCE, |link| link.browser.received == [(STREAM, vec![PROBE])]);
         let mut first = Vec::new();
         for number in link.heard() {
             if !first.contains(&number) {
