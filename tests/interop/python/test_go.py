@@ -53,12 +53,14 @@ def test_changes_faster_than_negotiations(program, cluster):
 
 def test_resumes_when_its_node_dies(program):
     cluster = Cluster(nodes=3)
-    cluster.start()
-    for mode in MODES:
-        run(program, cluster, f"^TestNodeDies$/^{mode.replace(' ', '_')}$", 120)
-        first = cluster.node(1)
-        first.process.wait()
-        first.start()
-        cluster.wait(first.healthy, 20, "the killed node is back")
-    cluster.stop()
+    try:
+        cluster.start()
+        for mode in MODES:
+            run(program, cluster, f"^TestNodeDies$/^{mode.replace(' ', '_')}$", 120)
+            first = cluster.node(1)
+            first.process.wait()
+            first.start()
+            cluster.wait(first.healthy, 20, "the killed node is back")
+    finally:
+        cluster.stop()
     cluster.check_logs()

@@ -14,9 +14,11 @@ from media import KEY, SECRET, Client, until
 @contextlib.contextmanager
 def started(settings=None):
     running = Cluster(nodes=3, settings=settings)
-    running.start()
-    yield running
-    running.stop()
+    try:
+        running.start()
+        yield running
+    finally:
+        running.stop()
     running.check_logs()
 
 
