@@ -35,5 +35,12 @@ def cluster():
 
 
 @pytest.fixture
+def own_cluster():
+    """Three nodes for one test, which may stop or kill them."""
+    with Cluster.running() as running:
+        yield running
+
+
+@pytest.fixture
 def room(request):
     return f"{request.node.name[:40]}-{next(_rooms)}"

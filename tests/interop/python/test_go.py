@@ -6,7 +6,7 @@ import pathlib
 import subprocess
 
 import pytest
-from cluster import ROOT, Cluster
+from cluster import ROOT
 
 GO = pathlib.Path(__file__).resolve().parent.parent / "go"
 MODES = ["two connections", "one connection"]
@@ -51,16 +51,10 @@ def test_changes_faster_than_negotiations(program, cluster):
     run(program, cluster, "^(TestLeaveAndReturn|TestLastWish)$", 240)
 
 
-def test_resumes_when_its_node_dies(program):
-    cluster = Cluster(nodes=3)
-    try:
-        cluster.start()
-        for mode in MODES:
-            run(program, cluster, f"^TestNodeDies$/^{mode.replace(' ', '_')}$", 120)
-            first = cluster.node(1)
-            first.process.wait()
-            first.start()
-            cluster.wait(first.healthy, 20, "the killed node is back")
-    finally:
-        cluster.stop()
-    cluster.check_logs()
+def test_resumes_when_its_node_dies(program, own_cluster):
+    for mode in MODES:
+        run(program, own_cluster, f"^TestNodeDies$/^{mode.replace(' ', '_')}$", 120)
+        first = own_cluster.node(1)
+        first.process.wait()
+        first.start()
+        own_cluster.wait(first.healthy, 20, "the killed node is back")

@@ -4,19 +4,8 @@ import asyncio
 import itertools
 import time
 
-import pytest
-from cluster import Cluster
 from livekit import api
 from media import KEY, SECRET, Client, until
-
-
-@pytest.fixture
-def own_cluster():
-    running = Cluster(nodes=3)
-    running.start()
-    yield running
-    running.stop()
-    running.check_logs()
 
 
 class Prober:

@@ -1,7 +1,6 @@
 """People who stay while nodes come and go: rebalancing, drain, restart of every node, a lost majority."""
 
 import asyncio
-import contextlib
 import time
 
 import pytest
@@ -11,26 +10,9 @@ from livekit import api
 from media import KEY, SECRET, Client, until
 
 
-@contextlib.contextmanager
-def started(settings=None):
-    running = Cluster(nodes=3, settings=settings)
-    try:
-        running.start()
-        yield running
-    finally:
-        running.stop()
-    running.check_logs()
-
-
-@pytest.fixture
-def plain_cluster():
-    with started() as running:
-        yield running
-
-
 @pytest.fixture
 def even_cluster():
-    with started({"rebalance": {"participants_per_second": 1, "after": "1s"}}) as running:
+    with Cluster.running(settings={"rebalance": {"participants_per_second": 1, "after": "1s"}}) as running:
         yield running
 
 
@@ -98,8 +80,8 @@ def test_people_move_to_nodes_with_fewer(even_cluster, room):
     asyncio.run(scenario())
 
 
-def test_every_node_can_be_drained_and_restarted(plain_cluster, room):
-    cluster = plain_cluster
+def test_every_node_can_be_drained_and_restarted(own_cluster, room):
+    cluster = own_cluster
 
     async def scenario():
         call = Call(cluster, room, [node.port for node in cluster.nodes])
@@ -122,8 +104,8 @@ def test_every_node_can_be_drained_and_restarted(plain_cluster, room):
     asyncio.run(scenario())
 
 
-def test_a_minority_goes_on_with_its_calls(plain_cluster, room):
-    cluster = plain_cluster
+def test_a_minority_goes_on_with_its_calls(own_cluster, room):
+    cluster = own_cluster
 
     async def scenario():
         call = Call(cluster, room, [cluster.node(1).port])

@@ -7,9 +7,7 @@ import pathlib
 import sys
 import time
 
-import pytest
 from balancer import Balancer
-from cluster import Cluster
 from media import token, until
 
 PYTHON = pathlib.Path(__file__).resolve().parent
@@ -102,18 +100,9 @@ async def flows(people, what):
             )
 
 
-@pytest.fixture
-def mortal_cluster():
-    running = Cluster(nodes=3)
-    running.start()
-    yield running
-    running.stop()
-    running.check_logs()
-
-
-def test_the_newest_sdks_keep_their_sessions_when_their_node_dies(mortal_cluster, room):
+def test_the_newest_sdks_keep_their_sessions_when_their_node_dies(own_cluster, room):
     async def scenario():
-        balancer = Balancer([mortal_cluster.node(1).port])
+        balancer = Balancer([own_cluster.node(1).port])
         await balancer.start()
         browser = Agent("browser", ["node", JS / "agent_chromium.mjs"])
         people = [
@@ -134,9 +123,9 @@ def test_the_newest_sdks_keep_their_sessions_when_their_node_dies(mortal_cluster
         await flows(people, "a section was used again")
 
         for number in (2, 3):
-            balancer.add(mortal_cluster.node(number).port)
+            balancer.add(own_cluster.node(number).port)
         died = time.monotonic() * 1000
-        await asyncio.to_thread(mortal_cluster.node(1).kill)
+        await asyncio.to_thread(own_cluster.node(1).kill)
         for person in people:
             returned = await person.event("reconnected", died)
             assert returned["sid"] == joined[person.identity]["sid"], person.identity
