@@ -25,7 +25,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         folder: "src/model",
         ours: &[],
-        outside: Outside::Only(&["serde", "thiserror", "postcard", "sha2"]),
+        outside: Outside::Only(&["serde", "thiserror", "postcard", "sha2", "imbl", "minicbor"]),
         pure: true,
     },
     Layer {
