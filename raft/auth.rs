@@ -14,7 +14,7 @@
 //! ([`crate::channels::Tls`]).
 //!
 //! Older versions prove the path alone. Nodes accept that proof while the node table has a member
-//! of such a version: see `docs/adr/2026-12-19-calls-between-nodes.md`.
+//! of such a version: see `docs/adr/2026-12-19-cluster-rpc-authentication.md`.
 
 mod body;
 mod calls;

@@ -3,7 +3,7 @@
 //! Without its feature `runtime-stats`, openraft never shows what it counted. The first histogram of
 //! the original fills tables of 26 MB, which is more than the rest of an idle node takes. Here are the
 //! names that openraft compiles against; they keep nothing. See
-//! `docs/adr/2026-12-24-memory-of-an-idle-node.md`.
+//! `docs/adr/2026-12-24-idle-memory.md`.
 
 use std::fmt::{self, Display};
 

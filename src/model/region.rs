@@ -2,7 +2,7 @@
 //!
 //! Each region has its own log. It exports what it serves ([`crate::export`]) and imports the exports
 //! of all others. Values that several regions may write have an order, and the greater one wins
-//! everywhere. See `docs/adr/2026-12-25-regions-import-each-other.md`.
+//! everywhere. See `docs/adr/2026-12-25-region-replication.md`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

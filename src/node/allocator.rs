@@ -2,7 +2,7 @@
 //!
 //! mimalloc writes the zeros of a large block itself, and an idle process keeps the blocks that it
 //! has freed. A mapping of the kernel takes memory only where it is written, and until it is freed.
-//! See `docs/adr/2026-12-25-large-blocks-are-mappings.md`.
+//! See `docs/adr/2026-12-25-mmap-for-large-allocations.md`.
 
 #![expect(unsafe_code, reason = "an allocator hands out raw memory")]
 

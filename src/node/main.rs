@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use allocator::{Allocator, use_small_pages};
 
-/// A commit allocates some hundred times on each node; see `docs/adr/2026-11-24-allocator.md`.
+/// A commit allocates some hundred times on each node; see `docs/adr/2026-11-24-mimalloc.md`.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 

@@ -7,7 +7,7 @@
 //!                      ├─ clients, network, disks, clocks (modelled)
 //!                      └─ facts ─ invariants ─ Outcome
 //! ```
-//! What is real and what is modelled, and why: `docs/adr/2026-11-28-simulator.md`.
+//! What is real and what is modelled, and why: `docs/adr/2026-11-28-cluster-simulator.md`.
 
 pub mod bug;
 pub mod client;
