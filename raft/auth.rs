@@ -12,9 +12,6 @@
 //! The secret itself is never sent. No clock is compared, because consensus must not depend on
 //! clocks. Traffic can still be read: networks that are not trusted need TLS
 //! ([`crate::channels::Tls`]).
-//!
-//! Older versions prove the path alone. Nodes accept that proof while the node table has a member
-//! of such a version: see `docs/adr/2026-12-19-cluster-rpc-authentication.md`.
 
 mod body;
 mod calls;
@@ -23,7 +20,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -46,17 +43,12 @@ const CALL: &str = "flotilla-call";
 /// In answers: the node's challenge. In questions its value has no meaning.
 const CHALLENGE: &str = "flotilla-challenge";
 
-const OLD_CONTEXT: &[u8] = b"flotilla cluster call 1\n";
 const CONTEXT: &[u8] = b"flotilla cluster call 2\n";
 const BODY_CONTEXT: &[u8] = b"flotilla cluster body 2\n";
 
 /// A caller that has heard nothing of a node for this long asks for its challenge again: it may
 /// have restarted.
 const KNOWN_FOR: Duration = Duration::from_secs(1);
-
-/// The first version of the messages between nodes ([`flotilla_model::cluster::Formats::mesh`])
-/// whose calls are bound to node, method and body.
-pub const BOUND_CALLS_SINCE: u8 = 4;
 
 /// The secret that all nodes of a cluster share.
 #[derive(Clone)]
@@ -71,11 +63,6 @@ impl Secret {
         Self {
             key: Arc::new(hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes())),
         }
-    }
-
-    /// What older versions prove: the method's path.
-    fn old_message(path: &str) -> Vec<u8> {
-        [OLD_CONTEXT, path.as_bytes()].concat()
     }
 
     fn prove(&self, message: &[u8]) -> String {
@@ -151,16 +138,6 @@ impl<S> Authenticated<S> {
     }
 }
 
-/// Which proof the node at the other end takes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Peer {
-    /// The path alone: an older version.
-    Old,
-    Bound {
-        challenge: u128,
-    },
-}
-
 /// One end of a channel; clones of the channel share it.
 #[derive(Debug)]
 struct Caller {
@@ -168,8 +145,8 @@ struct Caller {
     /// Tells it from all others.
     id: u128,
     next: AtomicU64,
-    /// What the node's last answer said, and when. Every call that is answered writes it.
-    peer: Mutex<Option<(Peer, Instant)>>,
+    /// The challenge in the node's last response, and its arrival time. Concurrent calls update it.
+    challenge: Mutex<Option<(u128, Instant)>>,
 }
 
 impl Caller {
@@ -178,36 +155,32 @@ impl Caller {
             secret,
             id: rand::random(),
             next: AtomicU64::new(1),
-            peer: Mutex::default(),
+            challenge: Mutex::default(),
         }
     }
 
-    fn peer(&self) -> MutexGuard<'_, Option<(Peer, Instant)>> {
-        self.peer.lock().unwrap_or_else(PoisonError::into_inner)
+    fn challenge(&self) -> MutexGuard<'_, Option<(u128, Instant)>> {
+        self.challenge
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn known(&self) -> Option<Peer> {
-        let (peer, heard) = (*self.peer())?;
-        (heard.elapsed() < KNOWN_FOR).then_some(peer)
+    fn cached_challenge(&self) -> Option<u128> {
+        let (challenge, received) = (*self.challenge())?;
+        (received.elapsed() < KNOWN_FOR).then_some(challenge)
     }
 
-    /// Reads which proof the node takes from an answer of its.
-    fn learn(&self, answer: &http::HeaderMap) -> Peer {
-        let challenge = answer.get(CHALLENGE).and_then(|text| text.to_str().ok());
+    /// Caches and returns the challenge in a response, if it has one.
+    fn update_challenge(&self, response: &http::HeaderMap) -> Option<u128> {
+        let challenge = response.get(CHALLENGE).and_then(|text| text.to_str().ok());
         let challenge = challenge.and_then(|text| u128::from_str_radix(text, 16).ok());
-        let peer = challenge.map_or(Peer::Old, |challenge| Peer::Bound { challenge });
-        *self.peer() = Some((peer, Instant::now()));
-        peer
+        *self.challenge() = challenge.map(|challenge| (challenge, Instant::now()));
+        challenge
     }
 
-    fn sign(&self, request: http::Request<Body>, peer: Peer) -> http::Request<Body> {
+    fn sign(&self, request: http::Request<Body>, challenge: u128) -> http::Request<Body> {
         let (mut parts, body) = request.into_parts();
         let path = parts.uri.path();
-        let Peer::Bound { challenge } = peer else {
-            let proof = self.secret.prove(&Secret::old_message(path));
-            parts.headers.insert(PROOF, header(&proof));
-            return http::Request::from_parts(parts, body);
-        };
         let call = Call {
             challenge,
             caller: self.id,
@@ -255,41 +228,43 @@ where
         let mut inner = std::mem::replace(&mut self.inner, next);
         let caller = Arc::clone(&self.caller);
         Box::pin(async move {
-            let peer = match caller.known() {
-                Some(peer) => peer,
+            let challenge = match caller.cached_challenge() {
+                Some(challenge) => challenge,
                 None => {
-                    let answer = inner.call(question(request.uri().clone())).await?;
+                    let response = inner.call(question(request.uri().clone())).await?;
+                    let Some(challenge) = caller.update_challenge(response.headers()) else {
+                        return Ok(missing_challenge(response.headers()).into_http());
+                    };
                     poll_fn(|context| inner.poll_ready(context)).await?;
-                    caller.learn(answer.headers())
+                    challenge
                 }
             };
-            let answer = inner.call(caller.sign(request, peer)).await;
-            match &answer {
-                Ok(answer) => {
-                    caller.learn(answer.headers());
-                }
-                Err(_) => *caller.peer() = None,
+            let response = inner.call(caller.sign(request, challenge)).await;
+            match &response {
+                Ok(response) => _ = caller.update_challenge(response.headers()),
+                Err(_) => *caller.challenge() = None,
             }
-            answer
+            response
         })
     }
 }
 
-/// Whether the cluster has members of versions that prove the path alone.
-type HasOldMembers = Box<dyn Fn() -> bool + Send + Sync>;
+/// Returns the error for a response without a challenge. A node sends none for a service that it lacks.
+fn missing_challenge(response: &http::HeaderMap) -> Status {
+    Status::from_header_map(response)
+        .filter(|status| status.code() == tonic::Code::Unimplemented)
+        .unwrap_or_else(|| {
+            Status::unavailable(
+                "peer sent no authentication challenge: check its address and version",
+            )
+        })
+}
 
 /// What a node checks calls against; its services share it.
 pub(crate) struct Guard {
     secret: Secret,
     /// Held for a look at one call.
     calls: Mutex<Calls>,
-    has_old_members: OnceLock<HasOldMembers>,
-}
-
-/// A call that may be served.
-enum Admitted {
-    Old,
-    Bound { body_key: Box<hmac::Key> },
 }
 
 impl Guard {
@@ -297,41 +272,25 @@ impl Guard {
         Self {
             secret,
             calls: Mutex::new(Calls::new()),
-            has_old_members: OnceLock::new(),
         }
-    }
-
-    /// Accepts proofs of older versions while `has_old_members`; without it, never. Only the
-    /// first call has an effect.
-    pub(crate) fn accept_old_while(&self, has_old_members: HasOldMembers) {
-        let _ = self.has_old_members.set(has_old_members);
     }
 
     fn calls(&self) -> MutexGuard<'_, Calls> {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn admit(&self, path: &str, headers: &http::HeaderMap) -> Result<Admitted, Status> {
+    /// Verifies the proof of a call. Returns the key that authenticates its body.
+    fn admit(&self, path: &str, headers: &http::HeaderMap) -> Result<hmac::Key, Status> {
         let wrong = || {
             Status::unauthenticated(
                 "wrong cluster secret: both nodes need the same one in their configuration",
             )
         };
-        let Some(proof) = headers.get(PROOF).map(http::HeaderValue::as_bytes) else {
+        let proof = headers.get(PROOF).map(http::HeaderValue::as_bytes);
+        let (Some(proof), Some(call)) = (proof, headers.get(CALL)) else {
             return Err(Status::unauthenticated(
                 "no proof of the cluster secret: is this a node of the cluster?",
             ));
-        };
-        let Some(call) = headers.get(CALL) else {
-            if !self.secret.verify(&Secret::old_message(path), proof) {
-                return Err(wrong());
-            }
-            if !self.has_old_members.get().is_some_and(|has| has()) {
-                return Err(Status::failed_precondition(
-                    "all nodes of this cluster have a newer version: upgrade this node",
-                ));
-            }
-            return Ok(Admitted::Old);
         };
         let call: Call = call
             .to_str()
@@ -350,9 +309,7 @@ impl Guard {
         if !self.calls().is_new(&call) {
             return Err(Status::unauthenticated("this call has been made before"));
         }
-        Ok(Admitted::Bound {
-            body_key: Box::new(self.secret.body_key(proof)),
-        })
+        Ok(self.secret.body_key(proof))
     }
 
     fn tell_challenge(&self, headers: &mut http::HeaderMap) {
@@ -393,10 +350,7 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let request = match self.guard.admit(request.uri().path(), request.headers()) {
-            Ok(Admitted::Bound { body_key }) => {
-                request.map(|body| Body::new(Opened::new(body, *body_key)))
-            }
-            Ok(Admitted::Old) => request,
+            Ok(body_key) => request.map(|body| Body::new(Opened::new(body, body_key))),
             Err(status) => {
                 let mut refusal = status.into_http();
                 self.guard.tell_challenge(refusal.headers_mut());
@@ -406,7 +360,7 @@ where
         let (serving, guard) = (self.inner.call(request), Arc::clone(&self.guard));
         Box::pin(async move {
             let mut answer = serving.await?;
-            // Every answer has it, so that callers notice when the node changes its version.
+            // Every response refreshes the caller's cached challenge.
             guard.tell_challenge(answer.headers_mut());
             Ok(answer)
         })

@@ -299,16 +299,6 @@ impl Channels {
         Guarded::new(service, Arc::clone(&self.shared.guard))
     }
 
-    /// Accepts proofs of older versions, which cover the path alone, while `has_old_members`.
-    pub(crate) fn accept_old_while(
-        &self,
-        has_old_members: impl Fn() -> bool + Send + Sync + 'static,
-    ) {
-        self.shared
-            .guard
-            .accept_old_while(Box::new(has_old_members));
-    }
-
     /// Until the guard is dropped, tasks that the caller spawns run where connections are served.
     #[must_use]
     pub fn enter(&self) -> Option<EnterGuard<'_>> {

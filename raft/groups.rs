@@ -5,7 +5,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use tonic::service::Routes;
 
-use crate::auth::BOUND_CALLS_SINCE;
 use crate::channels::Channels;
 use crate::config::GroupId;
 use crate::group::Group;
@@ -58,15 +57,6 @@ impl Groups {
     /// be added, wrapped by [`Channels::guard`].
     #[must_use]
     pub fn routes(&self, channels: &Channels) -> Routes {
-        // Groups hold the channels.
-        let groups = Arc::downgrade(&self.by_name);
-        channels.accept_old_while(move || {
-            let Some(by_name) = groups.upgrade() else {
-                return false;
-            };
-            let by_name = by_name.read().unwrap_or_else(PoisonError::into_inner);
-            by_name.values().any(has_old_members)
-        });
         let service = Service::new(self.clone());
         let consensus = ConsensusServer::new(service.clone())
             .max_decoding_message_size(MESSAGE_MAX)
@@ -74,14 +64,6 @@ impl Groups {
         let membership = MembershipServer::new(service);
         Routes::new(channels.guard(consensus)).add_service(channels.guard(membership))
     }
-}
-
-/// Whether a member of the group runs a program that does not bind its proofs to the call, as far
-/// as this node knows. One that does not know the members yet takes them for old.
-fn has_old_members(group: &Group) -> bool {
-    let state = group.state();
-    let mut nodes = state.nodes.values();
-    state.nodes.is_empty() || nodes.any(|node| node.formats().mesh < BOUND_CALLS_SINCE)
 }
 
 impl From<Group> for Groups {

@@ -41,7 +41,7 @@ mod weight;
 #[cfg(feature = "fuzzing")]
 mod wire;
 
-pub use auth::{Authenticated, BOUND_CALLS_SINCE, Guarded, Secret};
+pub use auth::{Authenticated, Guarded, Secret};
 pub use channels::{
     ByteStream, ChannelError, Channels, ChannelsConfig, Connection, Dialer, Lane, PeerChannel,
     STOP_GRACE, ServeError, Tls, Tunnel,

@@ -1,7 +1,6 @@
 //! Proofs of calls: each is good for one node, one body and one time, and bodies arrive as they were sent.
 
 use std::pin::Pin;
-use std::sync::atomic::AtomicBool;
 
 use bytes::{Bytes, BytesMut};
 use http_body::Body as _;
@@ -30,28 +29,6 @@ impl Service<http::Request<Body>> for Echo {
                 Err(status) => status.into_http(),
             })
         })
-    }
-}
-
-/// A node of an older version: proofs cover the path alone.
-#[derive(Clone)]
-struct OldNode(Secret);
-
-impl Service<http::Request<Body>> for OldNode {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let expected = self.0.prove(&Secret::old_message(request.uri().path()));
-        match request.headers().get(PROOF) {
-            Some(proof) if proof.as_bytes() == expected.as_bytes() => Echo.call(request),
-            _ => Box::pin(ready(Ok(Status::unauthenticated("no proof").into_http()))),
-        }
     }
 }
 
@@ -112,7 +89,7 @@ impl Recorded {
     async fn at(node: &Guarded<Echo>, body: &'static str) -> Self {
         let challenge = node.guard.calls().challenge();
         let caller = Caller::new(Secret::new("secret"));
-        let signed = caller.sign(request(body), Peer::Bound { challenge });
+        let signed = caller.sign(request(body), challenge);
         let (head, body) = signed.into_parts();
         let body = read(body).await.expect("readable");
         Self { head, body }
@@ -222,76 +199,26 @@ async fn a_caller_follows_a_node_that_starts_anew() {
 }
 
 #[tokio::test]
-async fn old_nodes_are_called_in_their_way() {
-    let secret = Secret::new("secret");
-    let mut channel = Authenticated::new(OldNode(secret.clone()), secret);
-    let answer = call(&mut channel, request("ballot")).await;
-    assert_eq!(answer.expect("served"), "ballot");
-}
-
-/// A node that can be replaced by an older version and back.
-#[derive(Clone)]
-struct Exchanged {
-    new: Guarded<Echo>,
-    old: OldNode,
-    is_old: Arc<AtomicBool>,
-}
-
-impl Service<http::Request<Body>> for Exchanged {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match self.is_old.load(Ordering::Relaxed) {
-            true => self.old.call(request),
-            false => self.new.call(request),
-        }
-    }
+async fn caller_sends_no_request_to_a_peer_without_a_challenge() {
+    let mut channel = Authenticated::new(Echo, Secret::new("secret"));
+    let error = call(&mut channel, request("ballot"))
+        .await
+        .expect_err("no fallback");
+    assert!(
+        error.message().contains("no authentication challenge"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
-async fn a_caller_follows_a_node_to_another_version_and_back() {
-    let secret = Secret::new("secret");
-    let is_old = Arc::new(AtomicBool::new(false));
-    let node = Exchanged {
-        new: node("secret"),
-        old: OldNode(secret.clone()),
-        is_old: Arc::clone(&is_old),
-    };
-    let mut channel = Authenticated::new(node, secret);
-    for version in [false, true, false, true] {
-        is_old.store(version, Ordering::Relaxed);
-        // The first call may still be made in the way of the other version.
-        let _ = call(&mut channel, request("ballot")).await;
-        let answer = call(&mut channel, request("ballot")).await;
-        assert_eq!(answer.expect("served"), "ballot");
-    }
-}
-
-#[tokio::test]
-async fn old_proofs_are_accepted_while_there_are_old_members() {
-    let caller = Caller::new(Secret::new("secret"));
-    let old = || caller.sign(request("ballot"), Peer::Old);
-    let mut node = node("secret");
-    let refused = call(&mut node, old()).await.expect_err("no old members");
-    assert!(refused.message().contains("upgrade this node"), "{refused}");
-
-    let has_old = Arc::new(AtomicBool::new(true));
-    let asked = Arc::clone(&has_old);
-    node.guard
-        .accept_old_while(Box::new(move || asked.load(Ordering::Relaxed)));
-    assert!(call(&mut node, old()).await.is_ok());
-    // The answer corrects a newer caller that took this node for an old one.
-    let Ok(answer) = node.call(old()).await;
-    let learnt = caller.learn(answer.headers());
-    assert!(matches!(learnt, Peer::Bound { .. }));
-    has_old.store(false, Ordering::Relaxed);
-    assert!(call(&mut node, old()).await.is_err());
+async fn proof_that_covers_only_the_path_is_refused() {
+    let proof = Secret::new("secret").prove(format!("flotilla cluster call 1\n{PATH}").as_bytes());
+    let mut request = request("ballot");
+    request.headers_mut().insert(PROOF, header(&proof));
+    let error = call(&mut node("secret"), request)
+        .await
+        .expect_err("refused");
+    assert_eq!(error.code(), tonic::Code::Unauthenticated);
 }
 
 #[test]

@@ -54,8 +54,6 @@ pub use proto::frame::Body;
 /// other, relay packets. Rises with what a node of the version before could not pass over; that is then
 /// sent only to nodes that registered it ([`flotilla_model::cluster::Formats`]).
 const VERSION: u8 = 6;
-/// What this program does itself.
-const _: () = assert!(VERSION >= flotilla_raft::BOUND_CALLS_SINCE);
 /// The first version that carries other nodes' packets and connections.
 pub const VERSION_OF_DETOURS: u8 = 2;
 /// The first version that asks for what a participant that moves lacks ([`proto::Wanted`]).
