@@ -185,7 +185,7 @@ pub enum Command {
         /// Which track.
         track: TrackSid,
     },
-    /// Publisher muted or unmuted; while muted no key frames are asked for.
+    /// Mutes or unmutes a track. A muted track is neither forwarded nor relayed.
     SetMuted {
         /// Which track.
         track: TrackSid,

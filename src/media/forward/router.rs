@@ -269,7 +269,7 @@ impl Router {
         let known = &mut self.tracks[key];
         known.set_source(now, TrackSource::Local(peer), track.kind, REORDER_CLIENT);
         known.reference.epoch = known.reference.epoch.max(epoch.0);
-        known.is_muted = track.muted;
+        known.set_flags(now, track);
         describe::merge(known, &track.codecs);
         let state = self
             .peers
@@ -294,9 +294,9 @@ impl Router {
     }
 
     /// A track was muted or unmuted.
-    pub fn set_muted(&mut self, _now: Instant, track: &TrackSid, muted: bool) {
+    pub fn set_muted(&mut self, now: Instant, track: &TrackSid, muted: bool) {
         if let Some(key) = self.by_sid.get(track) {
-            self.tracks[*key].set_muted(muted);
+            self.tracks[*key].set_muted(now, muted);
             self.timers.hurry();
         }
     }

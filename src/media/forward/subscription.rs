@@ -36,6 +36,10 @@ const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3);
 /// would be a burst at every join.
 const BLANKS_MAX: u8 = 8;
 const BLANK_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of Opus silence frames sent after a mute. They end the decoder's comfort noise.
+const SILENCE_FRAMES: u8 = 5;
+/// Duration of one silence frame.
+const SILENCE_DURATION: Duration = Duration::from_millis(20);
 /// Round trip assumed until the subscriber reports.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
@@ -70,6 +74,8 @@ pub struct Subscription {
     pub bytes: u64,
     /// Packets without content sent.
     blanks: u8,
+    /// Number of silence frames still to send after a mute.
+    silence_frames: u8,
     /// What is wanted.
     pub settings: Settings,
     /// Bound by the peer's path: see [`crate::send::congestion`].
@@ -142,6 +148,7 @@ impl Subscription {
             packets: 0,
             bytes: 0,
             blanks: 0,
+            silence_frames: 0,
             settings,
             cap: Quality::High,
             report_at: None,
@@ -436,19 +443,33 @@ impl Subscription {
         });
     }
 
+    /// Schedules silence frames for [`Self::send_blank`] if Opus is being forwarded.
+    pub fn schedule_silence(&mut self, now: Instant) {
+        if self.layer != NO_LAYER && self.accepts(Codec::Opus) {
+            self.silence_frames = SILENCE_FRAMES;
+            self.cold.blank_at = now + SILENCE_DURATION;
+        }
+    }
+
     /// For a track that is muted before its first packet: clients like LiveKit's for Go show it only
     /// once a packet has arrived. Sends a few without content, further and further apart, since the
     /// first ones may be lost or come before the client is ready. Media goes on behind them.
     pub fn send_blank<W: Wire>(&mut self, now: Instant, epoch: Instant, wire: &mut W) {
         let is_waiting = !self.is_started && !self.goes_on && self.blanks < BLANKS_MAX;
-        if !is_waiting || now < self.cold.blank_at || !self.is_active() {
+        if !(is_waiting || self.silence_frames > 0) || now < self.cold.blank_at || !self.is_active()
+        {
             return;
         }
         let Some(section) = &self.cold.section else {
             return;
         };
-        self.cold.blank_at = now + BLANK_INTERVAL * (1 << self.blanks);
-        self.blanks += 1;
+        if is_waiting {
+            self.cold.blank_at = now + BLANK_INTERVAL * (1 << self.blanks);
+            self.blanks += 1;
+        } else {
+            self.cold.blank_at = now + SILENCE_DURATION;
+            self.silence_frames -= 1;
+        }
         let passed = now.saturating_duration_since(self.last_arrived);
         let ticks = to_ticks(passed, section.clock_rate).max(1);
         self.last_sent += 1;
@@ -629,7 +650,10 @@ impl Subscription {
         if sent > self.last_sent || !self.is_active() {
             return;
         }
-        let current = self.segment.received(sent).map(|_| &self.segment);
+        // A paused segment is in the history. Later sequence numbers belong to blank packets, and
+        // sending another payload under them would reuse an SRTP index.
+        let is_current = self.layer != NO_LAYER && self.segment.received(sent).is_some();
+        let current = is_current.then_some(&self.segment);
         let found = current.or_else(|| self.cold.history.find_sent(sent));
         let Some(segment) = found.copied() else {
             return;

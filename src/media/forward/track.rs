@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{NodeId, TrackSid, fnv1a};
-use flotilla_model::track::{Kind, Quality, TrackCodec};
+use flotilla_model::track::{Encryption, Kind, Quality, Track as TrackInfo, TrackCodec};
 
 use crate::command::PeerId;
 use crate::event::Event;
@@ -124,6 +124,8 @@ pub struct Track {
     pub source: TrackSource,
     /// Muted by its publisher.
     pub is_muted: bool,
+    /// Whether payloads are end-to-end encrypted.
+    pub is_encrypted: bool,
     /// Packets have arrived.
     pub is_started: bool,
     /// Encodings as known.
@@ -193,6 +195,7 @@ impl Track {
             kind,
             source: TrackSource::Pending,
             is_muted: false,
+            is_encrypted: false,
             is_started: false,
             codecs: vec![],
             layers: vec![],
@@ -292,20 +295,42 @@ impl Track {
         }
     }
 
-    /// Its publisher muted or unmuted it.
-    pub fn set_muted(&mut self, is_muted: bool) {
+    /// Applies the mute and encryption flags of the track's record in the room state.
+    pub fn set_flags(&mut self, now: Instant, info: &TrackInfo) {
+        self.is_encrypted = info.encryption != Encryption::None;
+        self.set_muted(now, info.muted);
+    }
+
+    /// Mutes or unmutes the track. Muting pauses every subscription; video resumes at a key frame.
+    pub fn set_muted(&mut self, now: Instant, is_muted: bool) {
         if self.is_muted == is_muted {
             return;
         }
         self.is_muted = is_muted;
         self.level.silence();
+        if is_muted {
+            self.waiting.clear();
+            self.resume = None;
+            for subscription in &mut self.subscriptions {
+                // A subscriber would fail to decrypt silence frames from the server.
+                if !self.is_encrypted {
+                    subscription.schedule_silence(now);
+                }
+                subscription.pause();
+            }
+        }
         let needed = self.needed_layers();
         for (index, layer) in self.layers.iter_mut().enumerate() {
             if is_muted {
                 layer.stream.key_frames.cancel();
-            } else if needed & 1 << index != 0 && self.kind == Kind::Video {
-                // What was sent before the pause may be long gone at the subscribers.
-                layer.stream.key_frames.want();
+                layer.stream.nack.clear();
+            } else {
+                // The upstream node relayed nothing during the mute, so the next gap is not loss.
+                layer.stream.expects_gap |= self.inbound.is_some();
+                if needed & 1 << index != 0 && self.kind == Kind::Video {
+                    layer.stream.key_frames.want();
+                    layer.stream.key_frames.hasten();
+                }
             }
         }
     }

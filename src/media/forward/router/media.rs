@@ -208,7 +208,10 @@ impl Router {
         wire: &mut W,
     ) -> Result<Option<Duration>, Discard> {
         let track = self.tracks.get_mut(key).ok_or(Discard::UnknownTrack)?;
-        let has_nack = track.has_nack;
+        let has_nack = track.has_nack && !track.is_muted;
+        // A muted track's packets are stored as padding. Receiver reports stay correct, and neither a
+        // retransmission nor RED can leak the payload later.
+        let payload = if track.is_muted { &[] } else { payload };
         let layer = track
             .layers
             .get_mut(layer_index)
@@ -228,9 +231,10 @@ impl Router {
             track.select(now);
             self.timers.hurry();
         }
-        if let Some(level) = arrival.carried.audio_level
-            && !track.is_muted
-        {
+        if track.is_muted {
+            return Ok(accepted.round_trip);
+        }
+        if let Some(level) = arrival.carried.audio_level {
             let duration = match arrival.codec {
                 Codec::Opus => opus::duration(payload),
                 _ => AUDIO_PACKET,

@@ -239,7 +239,7 @@ impl Router {
             .get(&node)
             .map_or_else(Default::default, |link| link.rtt());
         let track = &mut self.tracks[key];
-        track.set_muted(status.is_muted);
+        track.set_muted(now, status.is_muted);
         if let Some(inbound) = &mut track.inbound
             && inbound.live.replace(status.live) != Some(status.live)
         {
@@ -279,7 +279,7 @@ impl Router {
         }
         track.has_nack = true;
         track.has_pli = true;
-        track.is_muted = info.muted;
+        track.set_flags(now, info);
         describe::merge(track, &info.codecs);
     }
 

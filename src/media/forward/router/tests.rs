@@ -5,6 +5,7 @@ mod agents;
 mod bad_input;
 mod detours;
 mod fan_out;
+mod mute;
 mod publish;
 mod relay;
 mod simulcast;

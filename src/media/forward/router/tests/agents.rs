@@ -535,7 +535,7 @@ impl Subscriber {
                     Kind::Video => "video/VP8".to_owned(),
                     Kind::Audio => "audio/opus".to_owned(),
                 },
-                clock_rate: 90_000,
+                clock_rate: if kind == Kind::Audio { 48_000 } else { 90_000 },
                 fmtp: String::new(),
             },
             settings: Settings::default(),
@@ -690,6 +690,32 @@ impl Subscriber {
         let end = last.saturating_sub(100).max(first + 1);
         let got = self.packets.range(first..end).count();
         got as f64 / (end - first) as f64
+    }
+
+    /// Requests a retransmission of the newest packets, although they arrived.
+    pub(super) fn nack_newest(&mut self, now: Instant) {
+        let newest = self.packets.keys().rev().take(20);
+        self.missing
+            .extend(newest.map(|number| (*number, (now, 0))));
+    }
+
+    /// Returns the capture time of every payload received, including redundant RED blocks.
+    pub(super) fn capture_times_ms(&self) -> Vec<u32> {
+        let mut payloads = vec![];
+        for bytes in self.by_sequence.values() {
+            let payload = &bytes[Header::parse(bytes).expect("well formed").payload];
+            payloads.push(payload);
+            if self.section.pt == 63 {
+                let blocks = red::parse(payload).expect("well formed");
+                payloads.extend(blocks.earlier.into_iter().flatten().map(|(_, block)| block));
+            }
+        }
+        let tails = payloads
+            .iter()
+            .filter_map(|payload| payload.last_chunk::<14>());
+        tails
+            .map(|&[.., a, b, c, d]| u32::from_be_bytes([a, b, c, d]))
+            .collect()
     }
 
     pub(super) fn packets(&self) -> usize {
