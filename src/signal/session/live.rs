@@ -420,6 +420,16 @@ impl Live {
                 fresh,
                 request,
             } => self.handle_published(core, &track, fresh, *request, result),
+            Purpose::Mute(track)
+                if result
+                    .as_ref()
+                    .is_ok_and(|reply| reply.version <= self.room.version) =>
+            {
+                // Mute events were ignored while the proposal was in flight, including later ones from the API.
+                if let Some(track) = self.me.tracks.get(&track).cloned() {
+                    self.handle_own_track(core, &track);
+                }
+            }
             Purpose::Describe(_) | Purpose::Mute(_) => {
                 if let Err(error) = result {
                     tracing::debug!(room = %core.room, participant = %core.sid, %error, "track not updated");

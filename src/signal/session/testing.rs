@@ -118,6 +118,8 @@ pub(crate) struct World {
     pub(crate) busy: bool,
     /// Outcomes arrive before the events, not after them.
     pub(crate) outcome_first: bool,
+    /// Outcomes arrive after the events of all commands in their log entry.
+    pub(crate) outcome_last: bool,
     started: Instant,
     requests: u128,
     joined: u8,
@@ -141,6 +143,7 @@ impl World {
             minority: false,
             busy: false,
             outcome_first: false,
+            outcome_last: false,
             started: now,
             requests: 0,
             joined: 0,
@@ -392,6 +395,11 @@ impl World {
             applied.push((seat, Input::Committed { request, result }, events));
         }
         let now = self.now;
+        if self.outcome_last {
+            for (_, _, events) in &mut applied {
+                self.deliver(&std::mem::take(events));
+            }
+        }
         for (seat, input, events) in applied {
             if !self.outcome_first {
                 self.deliver(&events);

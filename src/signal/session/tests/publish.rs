@@ -480,3 +480,32 @@ fn a_delayed_update_brings_new_tracks_and_a_departure_is_not_delayed() {
     let gone = proto::participant_info::State::Disconnected;
     assert_eq!(told[0].state(), gone);
 }
+
+#[test]
+fn api_mute_committed_right_after_a_client_unmute_reaches_the_engine() {
+    let mut world = World::new();
+    let alice = world.enter("alice");
+    let track = world.publish(alice, camera());
+    world.busy = true;
+    let sid = track.to_string();
+    world.ask(
+        alice,
+        Asked::Mute(proto::MuteTrackRequest { sid, muted: false }),
+    );
+    world.busy = false;
+    world.outcome_last = true;
+    world.command(Command::SetTrackMuted {
+        room: world.room().name.clone(),
+        identity: "alice".into(),
+        track,
+        muted: true,
+    });
+    let media = world.seats[alice].take_media();
+    assert!(
+        matches!(
+            media.last(),
+            Some(media::Command::SetMuted { muted: true, .. })
+        ),
+        "{media:?}"
+    );
+}
