@@ -8,6 +8,7 @@
 //! With one region, each call of [`Remote`] returns at once or goes to the own group.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_model::State;
@@ -16,7 +17,7 @@ use flotilla_model::encoding::encode_entry;
 use flotilla_model::id::{Region, RequestId, Revision, UnixMillis};
 use flotilla_model::participant::takes_place;
 use flotilla_model::region::RegionCommand;
-use flotilla_raft::{Channels, Group, Lane, PeerChannel, ProposeError};
+use flotilla_raft::{Channels, Group, Lane, PeerChannel, ProposeError, ReadError};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -75,6 +76,15 @@ fn encode(request: RequestId, command: Command) -> Vec<u8> {
 }
 
 impl Remote {
+    /// Performs a linearizable read in this region, after [`Self::catch_up`] with the other regions.
+    ///
+    /// # Errors
+    /// As [`Group::read`].
+    pub async fn read(&self) -> Result<Arc<State>, ReadError> {
+        self.catch_up().await;
+        self.group.read().await
+    }
+
     /// Waits until this node has the changes that the other regions made before the call. A region that
     /// does not answer within a second is left out.
     pub async fn catch_up(&self) {

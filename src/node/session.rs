@@ -21,12 +21,13 @@ use std::time::{Duration, Instant};
 
 use flotilla_media::backlog::Share;
 use flotilla_media::command::{Command as EngineCommand, PeerId};
+use flotilla_model::State;
 use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::Event;
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::Change;
-use flotilla_raft::{Group, ProposeError};
+use flotilla_raft::{Group, ProposeError, ReadError};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::media as signal_media;
@@ -217,6 +218,7 @@ impl Sessions {
             delayed: None,
             is_unsettled: false,
             proposal: None,
+            read: None,
             claim: None,
             adopted: None,
             former: Default::default(),
@@ -233,6 +235,7 @@ impl Sessions {
 }
 
 type Claim = Pin<Box<dyn Future<Output = (Claimed, Transports)> + Send>>;
+type Read = Pin<Box<dyn Future<Output = Result<Arc<State>, ReadError>> + Send>>;
 type Proposal = Pin<Box<dyn Future<Output = (RequestId, Result<Reply, CommitError>)> + Send>>;
 
 struct Delayed {
@@ -257,6 +260,8 @@ struct Task {
     connect_by: Option<Instant>,
     early: Vec<SignalResponse>,
     proposal: Option<Proposal>,
+    /// The linearizable read in flight.
+    read: Option<Read>,
     /// What the session may write into the log.
     budget: WriteBudget,
     /// A change that waits because the session writes too much.
@@ -387,6 +392,12 @@ impl Task {
                     self.claim = None;
                     self.transports = transports;
                     self.session.handle(Instant::now(), Input::Claimed(Box::new(claimed)));
+                }
+                result = finish(&mut self.read) => {
+                    self.read = None;
+                    let state = result.as_deref();
+                    let state = state.map_err(|error| CommitError::Unavailable(error.to_string()));
+                    self.session.handle(Instant::now(), Input::Read(state));
                 }
                 () = sleep_until(wake) => self.timeout(),
                 () = sleep_until(self.delayed.as_ref().map(|delayed| delayed.until)) => {
@@ -583,6 +594,10 @@ impl Task {
                 Output::Propose { request, command } => self.propose(request, command),
                 Output::Claim { epoch, replaced } => {
                     self.claim = Some(self.claim(epoch, replaced).await);
+                }
+                Output::Read => {
+                    let remote = self.node.remote.clone();
+                    self.read = Some(Box::pin(async move { remote.read().await }));
                 }
                 Output::Media(command) => self.order(command).await,
                 Output::Data(data) => {

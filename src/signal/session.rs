@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use flotilla_model::State;
 use flotilla_model::command::{Command, Origin, Rejection, Reply};
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{
@@ -113,6 +114,8 @@ pub enum Input<'a> {
         /// What came of it.
         result: Result<Reply, CommitError>,
     },
+    /// Result of an [`Output::Read`].
+    Read(Result<&'a State, CommitError>),
     /// The engine says something about this session's peers.
     Media(media::Event),
     /// Another participant of the room, or the API, sent data.
@@ -190,6 +193,8 @@ pub enum Output {
         /// Its epoch directly before that; `None` if the session missed the event of the move.
         replaced: Option<Epoch>,
     },
+    /// Perform a linearizable read and respond with [`Input::Read`]. One read is in flight at a time.
+    Read,
     /// Tell the engine.
     Media(media::Command),
     /// Hand this to the sessions of the room, here and on other nodes.
@@ -370,6 +375,7 @@ impl Session {
             && self.core.connected
             && !is_traffic
         {
+            live.blob_reads.send_next(&mut self.core);
             live.follow_data_tracks(&mut self.core);
             let flow = live.follow_move(&mut self.core);
             self.follow(flow);

@@ -1,6 +1,7 @@
 //! Rooms that span nodes, from outside: real processes, the test client, one file per subject.
 
 mod api;
+mod blobs;
 mod connectivity;
 mod failover;
 mod floating;

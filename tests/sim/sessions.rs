@@ -532,6 +532,7 @@ impl World {
                     }
                 }
                 Output::Claim { epoch, .. } => self.claim(id, key, &room, &sid, epoch),
+                Output::Read => unreachable!("simulated clients request no data blobs"),
                 Output::Media(command) => self.order(id, key, client, command),
                 Output::Data(data) => {
                     let now = self.instant();

@@ -300,7 +300,7 @@ impl Person {
                     let now = Instant::now().into_std();
                     self.session.handle(now, Input::Claimed(claimed));
                 }
-                Output::Data(_) | Output::Refuse(_) => {}
+                Output::Read | Output::Data(_) | Output::Refuse(_) => {}
                 Output::Close(Close::Signal | Close::Farewell) => self.connected = false,
                 Output::Close(Close::Session { .. }) => return true,
             }

@@ -256,8 +256,7 @@ fn is_unavailable(result: &Result<Reply, CommitError>) -> bool {
 
 /// The state, up to date.
 async fn read(shared: &Shared) -> Result<Arc<flotilla_model::State>, ApiError> {
-    shared.sessions.remote.catch_up().await;
-    let state = shared.group.read().await;
+    let state = shared.sessions.remote.read().await;
     state.map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
 }
 

@@ -1,10 +1,11 @@
-//! Data blobs: what a participant keeps for the others to ask for, such as the schemas of its data tracks.
+//! Data blobs: values that a participant stores for others to read, such as data track schemas.
 //!
-//! The log keeps them with the participant's record, so they survive a takeover. A request for a blob goes through
-//! the log as well, as an update that changes nothing. So a client that was told of a stored blob finds it at any
-//! node. Source: LiveKit's `StoreDataBlobRequest` and `GetDataBlobRequest`.
+//! Blobs are part of the participant's replicated record, so they survive a takeover. A get request waits for a
+//! linearizable read, so any node returns an acknowledged blob.
+//! Source: LiveKit's `StoreDataBlobRequest` and `GetDataBlobRequest`.
 
-use flotilla_model::command::{Command, Outcome, ParticipantUpdate, Reply};
+use flotilla_model::State;
+use flotilla_model::command::{Command, Reply};
 use flotilla_model::id::Identity;
 use livekit_protocol as proto;
 use prost::Message as _;
@@ -13,9 +14,9 @@ use proto::data_track_schema_encoding::Value;
 use proto::request_response::Reason;
 use proto::signal_response::Message;
 
-use super::CommitError;
 use super::core::Core;
 use super::proposals::Purpose;
+use super::{CommitError, Output};
 
 pub(super) fn handle_store(core: &mut Core, request: proto::StoreDataBlobRequest) {
     let id = request.request_id;
@@ -31,7 +32,9 @@ pub(super) fn handle_store(core: &mut Core, request: proto::StoreDataBlobRequest
         contents: contents.into(),
         bytes_max: core.config.limits.data_blobs_bytes_max as u64,
     };
-    propose(core, id, command, Purpose::StoreDataBlob(id, key));
+    if !core.propose(command, Purpose::StoreDataBlob(id, key)) {
+        core.respond(id, Reason::LimitExceeded, "too many requests at once", None);
+    }
 }
 
 fn check(
@@ -74,30 +77,6 @@ fn is_valid(key: &proto::DataBlobKey) -> bool {
     }
 }
 
-pub(super) fn handle_get(core: &mut Core, request: proto::GetDataBlobRequest) {
-    let id = request.request_id;
-    let Some(key) = request.key else {
-        return core.respond(
-            id,
-            Reason::InvalidRequest,
-            "a data blob's key is needed",
-            None,
-        );
-    };
-    let command = Command::UpdateParticipant {
-        room: core.room.clone(),
-        identity: Identity(request.participant_identity),
-        update: ParticipantUpdate::default(),
-    };
-    propose(core, id, command, Purpose::GetDataBlob(id, key));
-}
-
-fn propose(core: &mut Core, id: u32, command: Command, purpose: Purpose) {
-    if !core.propose(command, purpose) {
-        core.respond(id, Reason::LimitExceeded, "too many requests at once", None);
-    }
-}
-
 pub(super) fn answer_store(
     core: &mut Core,
     id: u32,
@@ -115,28 +94,73 @@ pub(super) fn answer_store(
     }
 }
 
-pub(super) fn answer_get(
-    core: &mut Core,
+/// Get requests that wait for a linearizable read. One read is in flight at a time.
+#[derive(Debug, Default)]
+pub(super) struct BlobReads {
+    in_flight: Vec<Get>,
+    /// Requests for the next read. When the queue is full, new requests are refused.
+    queued: Vec<Get>,
+}
+
+#[derive(Debug)]
+struct Get {
     id: u32,
+    owner: Identity,
     key: proto::DataBlobKey,
-    result: Result<Reply, CommitError>,
-) {
-    let keeper = match result {
-        Ok(Reply {
-            outcome: Outcome::Participant(keeper),
-            ..
-        }) => keeper,
-        Ok(_) => return core.respond(id, Reason::UnclassifiedError, "no answer", None),
-        Err(error) => return core.respond_failed(id, &error, None),
-    };
-    let Some(contents) = keeper.data_blobs.get(&key.encode_to_vec()) else {
-        return core.respond(id, Reason::NotFound, "data blob not found", None);
-    };
-    core.reply(Message::GetDataBlobResponse(proto::GetDataBlobResponse {
-        request_id: id,
-        blob: Some(proto::DataBlob {
-            key: Some(key),
-            contents: contents.to_vec(),
-        }),
-    }));
+}
+
+impl BlobReads {
+    pub(super) fn handle_get(&mut self, core: &mut Core, request: proto::GetDataBlobRequest) {
+        let (id, limits) = (request.request_id, &core.config.limits);
+        let Some(key) = request.key else {
+            return core.respond(
+                id,
+                Reason::InvalidRequest,
+                "a data blob's key is needed",
+                None,
+            );
+        };
+        if self.queued.len() >= limits.proposals_max {
+            return core.respond(id, Reason::LimitExceeded, "too many requests at once", None);
+        }
+        let owner = Identity(request.participant_identity);
+        self.queued.push(Get { id, owner, key });
+    }
+
+    /// Starts a read for the queued requests once the client's own pending stores have completed.
+    pub(super) fn send_next(&mut self, core: &mut Core) {
+        if self.in_flight.is_empty() && !self.queued.is_empty() && !core.proposals.has_blob_store()
+        {
+            self.in_flight = std::mem::take(&mut self.queued);
+            core.output(Output::Read);
+        }
+    }
+
+    pub(super) fn handle_read(&mut self, core: &mut Core, result: &Result<&State, CommitError>) {
+        for get in self.in_flight.drain(..) {
+            match result {
+                Ok(state) => get.respond(core, state),
+                Err(error) => core.respond_failed(get.id, error, None),
+            }
+        }
+    }
+}
+
+impl Get {
+    fn respond(self, core: &mut Core, state: &State) {
+        let room = state.rooms.get(&core.room);
+        let Some(owner) = room.and_then(|room| room.participants.get(&self.owner)) else {
+            return core.respond(self.id, Reason::NotFound, "participant not found", None);
+        };
+        let Some(contents) = owner.data_blobs.get(&self.key.encode_to_vec()) else {
+            return core.respond(self.id, Reason::NotFound, "data blob not found", None);
+        };
+        core.reply(Message::GetDataBlobResponse(proto::GetDataBlobResponse {
+            request_id: self.id,
+            blob: Some(proto::DataBlob {
+                key: Some(self.key),
+                contents: contents.to_vec(),
+            }),
+        }));
+    }
 }

@@ -46,6 +46,7 @@ pub(super) struct Live {
     /// Data messages both ways.
     pub(super) channels: Channels,
     pub(super) data_tracks: DataTracks,
+    pub(super) blob_reads: blobs::BlobReads,
     /// The proposal to become active has been made.
     pub(super) activating: bool,
     /// When its token is renewed.
@@ -86,6 +87,7 @@ impl Live {
             offers: Offers::new(&core.config.limits),
             channels: Channels::new(core.config.limits.data_queue_bytes_max),
             data_tracks: DataTracks::of(&me),
+            blob_reads: blobs::BlobReads::default(),
             activating: false,
             refresh_at: now + core.config.refresh_interval,
             resume_by: None,
@@ -136,6 +138,10 @@ impl Live {
             }
             Input::Speakers(levels) => {
                 self.handle_speakers(core, levels);
+                Flow::Stay
+            }
+            Input::Read(result) => {
+                self.blob_reads.handle_read(core, &result);
                 Flow::Stay
             }
             Input::Snapshot { room } => self.handle_snapshot(core, now, room),
@@ -456,7 +462,6 @@ impl Live {
                 super::request::answer_video_track(core, request, result);
             }
             Purpose::StoreDataBlob(id, key) => blobs::answer_store(core, id, key, result),
-            Purpose::GetDataBlob(id, key) => blobs::answer_get(core, id, key, result),
         }
     }
 

@@ -44,7 +44,6 @@ pub(super) enum Purpose {
     VideoTrack(proto::UpdateLocalVideoTrack),
     /// By the client's id for the request.
     StoreDataBlob(u32, proto::DataBlobKey),
-    GetDataBlob(u32, proto::DataBlobKey),
 }
 
 impl Purpose {
@@ -67,8 +66,7 @@ impl Purpose {
             | Self::AudioTrack(_)
             | Self::VideoTrack(_)
             | Self::DataTrack(Some(_))
-            | Self::StoreDataBlob(..)
-            | Self::GetDataBlob(..) => false,
+            | Self::StoreDataBlob(..) => false,
         }
     }
 
@@ -178,6 +176,12 @@ impl Proposals {
     pub(super) fn has(&self, purpose: &Purpose) -> bool {
         let mut all = self.waiting.iter().chain(&self.flying);
         all.any(|proposal| proposal.purpose == *purpose)
+    }
+
+    /// Returns whether a `StoreDataBlob` is queued or in flight.
+    pub(super) fn has_blob_store(&self) -> bool {
+        let mut all = self.waiting.iter().chain(&self.flying);
+        all.any(|proposal| matches!(proposal.purpose, Purpose::StoreDataBlob(..)))
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -53,7 +53,7 @@ impl Live {
             #[expect(deprecated, reason = "older clients send it")]
             Some(Asked::UpdateLayers(request)) => self.handle_layers(core, request),
             Some(Asked::StoreDataBlobRequest(request)) => blobs::handle_store(core, request),
-            Some(Asked::GetDataBlobRequest(request)) => blobs::handle_get(core, request),
+            Some(Asked::GetDataBlobRequest(request)) => self.blob_reads.handle_get(core, request),
             Some(Asked::PublishDataTrackRequest(request)) => self.publish_data_track(core, request),
             Some(Asked::UnpublishDataTrackRequest(request)) => {
                 data_tracks::unpublish(core, request)

@@ -351,6 +351,14 @@ impl World {
             Output::Propose { request, command } => {
                 self.proposals.push_back((Some(seat), request, command));
             }
+            Output::Read => {
+                let result = if self.minority {
+                    Err(CommitError::Unavailable("no leader".into()))
+                } else {
+                    Ok(&self.state)
+                };
+                place.session.handle(self.now, Input::Read(result));
+            }
             Output::Media(command) => place.media.push(command),
             Output::Data(message) => {
                 self.data.push(Arc::clone(&message));

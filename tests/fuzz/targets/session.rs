@@ -477,6 +477,10 @@ impl World {
                     self.input(other, Input::Data(Arc::clone(&data)));
                 }
             }
+            Output::Read => {
+                let state = self.state.clone();
+                self.input(seat, Input::Read(Ok(&state)));
+            }
             Output::Close(Close::Session { .. }) => place.over = true,
             Output::Claim { .. } | Output::Media(_) | Output::Refuse(_) | Output::Close(_) => {}
         }

@@ -106,3 +106,45 @@ fn data_is_not_kept_unless_the_configuration_says_so() {
     let asked = store(0, Some(key("a")), b"x");
     assert_eq!(refusal(&mut world, alice, asked), Reason::NotAllowed);
 }
+
+#[test]
+fn get_writes_nothing_to_the_log() {
+    let mut world = enabled();
+    let (alice, bob) = (world.enter("alice"), world.enter("bob"));
+    world.ask(alice, store(1, Some(key("a")), b"x"));
+    world.seats[bob].take();
+    world.busy = true;
+    world.ask(bob, get(2, "alice", key("a")));
+    assert!(matches!(
+        world.seats[bob].take()[..],
+        [Message::GetDataBlobResponse(_)]
+    ));
+}
+
+#[test]
+fn get_waits_for_the_clients_own_pending_store() {
+    let mut world = enabled();
+    let alice = world.enter("alice");
+    world.seats[alice].take();
+    world.busy = true;
+    world.ask(alice, store(1, Some(key("a")), b"x"));
+    world.ask(alice, get(2, "alice", key("a")));
+    world.busy = false;
+    world.run();
+    assert!(matches!(
+        world.seats[alice].take()[..],
+        [
+            Message::StoreDataBlobResponse(_),
+            Message::GetDataBlobResponse(_)
+        ]
+    ));
+}
+
+#[test]
+fn get_fails_without_a_quorum() {
+    let mut world = enabled();
+    let alice = world.enter("alice");
+    world.minority = true;
+    let reason = refusal(&mut world, alice, get(1, "alice", key("a")));
+    assert_eq!(reason, Reason::UnclassifiedError);
+}
