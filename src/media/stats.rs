@@ -26,6 +26,42 @@ pub struct Stats {
     pub packets_passed_on: u64,
     /// Packets that were not used.
     pub discards: DiscardCounts,
+    /// Traffic since the router started, including ended tracks, subscriptions and relays.
+    pub traffic: Traffic,
+}
+
+/// Monotonic RTP traffic counters.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Traffic {
+    /// Distinct packets received from publishers and other nodes.
+    pub received_packets: u64,
+    /// Payload bytes received, excluding muted tracks.
+    pub received_bytes: u64,
+    /// Inbound packets that NACKs did not recover.
+    pub received_packets_lost: u64,
+    /// Packets sent to subscribers, excluding retransmissions.
+    pub sent_packets: u64,
+    /// Bytes sent to subscribers, including RTP headers.
+    pub sent_bytes: u64,
+    /// Packets retransmitted to subscribers.
+    pub sent_retransmissions: u64,
+    /// Packets relayed to other nodes, excluding retransmissions.
+    pub relayed_packets: u64,
+    /// Payload bytes relayed to other nodes.
+    pub relayed_bytes: u64,
+}
+
+impl std::ops::AddAssign for Traffic {
+    fn add_assign(&mut self, other: Self) {
+        self.received_packets += other.received_packets;
+        self.received_bytes += other.received_bytes;
+        self.received_packets_lost += other.received_packets_lost;
+        self.sent_packets += other.sent_packets;
+        self.sent_bytes += other.sent_bytes;
+        self.sent_retransmissions += other.sent_retransmissions;
+        self.relayed_packets += other.relayed_packets;
+        self.relayed_bytes += other.relayed_bytes;
+    }
 }
 
 /// Where a track comes from.

@@ -30,6 +30,7 @@ use crate::peers::{self, SessionKey};
 use crate::priority;
 use crate::session::inbox::{Inbox, Message, Standing};
 use crate::telemetry::Metrics;
+use crate::telemetry::media::Exported;
 use crate::udp::{Socket, Waker};
 
 pub mod connection;
@@ -87,7 +88,7 @@ pub enum Order {
     Open(Box<Socket>),
     /// That address is another node's from now on.
     Close(Local),
-    /// A view of the engine, for metrics and the admin API.
+    /// Updates the media metrics and responds with a view of the engine.
     Inspect(oneshot::Sender<ShardView>),
     /// End the thread.
     Stop,
@@ -122,72 +123,6 @@ pub struct ShardView {
     pub stats: EngineStats,
     /// The path of each peer connection that is up.
     pub paths: Vec<(ParticipantSid, Path)>,
-}
-
-impl ShardView {
-    /// Sums over the engine's present peers, tracks and subscriptions, by name.
-    #[must_use]
-    pub fn totals(&self) -> Vec<(&'static str, u64)> {
-        let (engine, router) = (&self.stats, &self.stats.router);
-        let layers = || router.tracks.iter().flat_map(|track| &track.layers);
-        let subscriptions = || router.subscriptions.iter();
-        vec![
-            ("peers", engine.peers as u64),
-            ("peers_connected", engine.peers_connected as u64),
-            ("paths_lent", engine.lent as u64),
-            ("data_refused", engine.data_refused),
-            ("reliable_data_skipped", engine.data.reliable_skipped),
-            ("lossy_data_dropped", engine.data.lossy_dropped),
-            ("data_acks_delayed", engine.data.acks_delayed),
-            ("events_dropped", engine.events_dropped),
-            ("transmits_dropped", engine.transmits_dropped),
-            ("tracks", router.tracks.len() as u64),
-            ("subscriptions", router.subscriptions.len() as u64),
-            ("relays", router.relays.len() as u64),
-            (
-                "links_up",
-                router.links.iter().filter(|link| link.is_up).count() as u64,
-            ),
-            (
-                "received_packets",
-                layers().map(|layer| layer.packets).sum(),
-            ),
-            ("received_bytes", layers().map(|layer| layer.bytes).sum()),
-            (
-                "received_packets_lost",
-                layers().map(|layer| layer.packets_lost).sum(),
-            ),
-            (
-                "sent_packets",
-                subscriptions().map(|sent| sent.packets).sum(),
-            ),
-            ("sent_bytes", subscriptions().map(|sent| sent.bytes).sum()),
-            (
-                "sent_retransmissions",
-                subscriptions().map(|sent| sent.retransmissions).sum(),
-            ),
-            (
-                "relayed_packets",
-                router.relays.iter().map(|relay| relay.packets).sum(),
-            ),
-            (
-                "relayed_bytes",
-                router.relays.iter().map(|relay| relay.bytes).sum(),
-            ),
-            ("passed_on_packets", router.packets_passed_on),
-        ]
-    }
-
-    /// Datagrams and packets that were not used, by reason.
-    #[must_use]
-    pub fn discards(&self) -> Vec<(&'static str, u64)> {
-        self.stats
-            .discards
-            .iter()
-            .zip(self.stats.router.discards.iter())
-            .map(|((reason, outside), (_, inside))| (reason.name(), outside + inside))
-            .collect()
-    }
 }
 
 /// Sends orders to one shard; cheap to clone.
@@ -298,6 +233,7 @@ impl Shards {
                 sessions: HashMap::new(),
                 config,
                 metrics: metrics.clone(),
+                exported: Exported::default(),
                 queued_since: None,
                 lease: lease.clone(),
                 lapsed: None,
@@ -368,6 +304,7 @@ struct Shard {
     sessions: HashMap<SessionKey, (ParticipantSid, Inbox)>,
     config: EngineConfig,
     metrics: Arc<Metrics>,
+    exported: Exported,
     /// When the oldest datagram now in the queue was put there.
     queued_since: Option<Instant>,
     lease: Lease,
@@ -403,6 +340,9 @@ impl Shard {
                     self.metrics.shard_panics.inc();
                 }
             }
+            self.metrics
+                .media
+                .observe(&mut self.exported, &EngineStats::default());
             let cause = self.handling.take().and_then(|from| engine.peer_at(from));
             self.restarted(cause.map(SessionKey::of));
         }
@@ -533,9 +473,11 @@ impl Shard {
                         let (sid, _) = self.sessions.get(&SessionKey::of(peer))?;
                         Some((sid.clone(), path))
                     });
+                    let stats = engine.stats(now);
+                    self.metrics.media.observe(&mut self.exported, &stats);
                     let _ = answer.send(ShardView {
                         paths: paths.collect(),
-                        stats: engine.stats(now),
+                        stats,
                     });
                 }
                 Ok(Order::Stop) | Err(mpsc::error::TryRecvError::Disconnected) => {

@@ -18,6 +18,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::config::Config;
 
 mod lines;
+pub mod media;
 mod regions;
 mod repeats;
 pub mod services;
@@ -224,9 +225,7 @@ pub struct Metrics {
     /// This node's view of its group, by name: term, applied, committed, leader.
     pub group: Gauges,
     /// States and counters of the media engines.
-    pub media: Gauges,
-    /// Datagrams and packets that were not used, by reason.
-    pub discards: Gauges,
+    pub media: media::MediaMetrics,
     /// What sessions threw away, by reason.
     pub session_discards: Counters,
     /// Changes that waited or were refused because too much is written, by source.
@@ -421,16 +420,7 @@ impl Metrics {
                 "This node's view of its Raft group",
                 &["what"],
             )?,
-            media: make.gauges(
-                "flotilla_media",
-                "States and counters of present peers, tracks and subscriptions, summed over shards",
-                &["what"],
-            )?,
-            discards: make.gauges(
-                "flotilla_media_discards",
-                "Datagrams and packets that were not used, summed over shards",
-                &["reason"],
-            )?,
+            media: media::MediaMetrics::new(&make)?,
             session_discards: make.counters(
                 "flotilla_session_discards_total",
                 "Requests and data messages that sessions dropped, replaced or delayed",

@@ -29,7 +29,7 @@ use crate::relay::loan::OnLoan;
 use crate::relay::message::write_on_loan;
 use crate::relay::transit::{Course, Passage};
 use crate::rtp::twcc::Arrivals;
-use crate::stats::{Stats, TrackSource};
+use crate::stats::{Stats, TrackSource, Traffic};
 
 mod describe;
 mod detours;
@@ -99,6 +99,8 @@ pub struct Router {
     waiting: VecDeque<usize>,
     events: VecDeque<Event>,
     discards: DiscardCounts,
+    /// Traffic of removed tracks.
+    ended: Traffic,
 }
 
 impl Router {
@@ -124,6 +126,7 @@ impl Router {
             waiting: VecDeque::with_capacity(64),
             events: VecDeque::with_capacity(64),
             discards: DiscardCounts::default(),
+            ended: Traffic::default(),
         }
     }
 
@@ -258,6 +261,7 @@ impl Router {
     fn remove_if_unused(&mut self, key: usize) {
         if self.tracks.get(key).is_some_and(Track::is_unused) {
             let track = self.tracks.remove(key);
+            self.ended += track.traffic();
             self.by_sid.remove(&track.sid);
             self.by_hash.remove(&track.reference.hash);
         }
@@ -288,6 +292,7 @@ impl Router {
     pub fn unpublish(&mut self, _now: Instant, track: &TrackSid) {
         if let Some(key) = self.by_sid.remove(track) {
             let track = self.tracks.remove(key);
+            self.ended += track.traffic();
             self.by_hash.remove(&track.reference.hash);
             self.timers.hurry();
         }
@@ -321,10 +326,7 @@ impl Router {
         let Some(&key) = self.by_sid.get(track) else {
             return;
         };
-        let known = &mut self.tracks[key];
-        if let Ok(index) = known.find_subscription(peer) {
-            known.subscriptions.remove(index);
-        }
+        self.tracks[key].remove_subscription(peer);
         self.remove_if_unused(key);
         self.timers.hurry();
     }
@@ -409,9 +411,7 @@ impl Router {
                 let kind = track.kind;
                 track.set_source(now, TrackSource::Pending, kind, REORDER_CLIENT);
             }
-            if let Ok(index) = track.find_subscription(peer) {
-                track.subscriptions.remove(index);
-            }
+            track.remove_subscription(peer);
             self.remove_if_unused(key);
         }
         self.timers.hurry();
@@ -471,9 +471,7 @@ impl Router {
         let Some(&key) = self.by_sid.get(track) else {
             return;
         };
-        self.tracks[key]
-            .outbound
-            .retain(|outbound| outbound.node != node);
+        self.tracks[key].remove_outbound(node);
         self.remove_if_unused(key);
         self.timers.hurry();
     }

@@ -25,7 +25,9 @@ use crate::receive::stream::{Accepted, Stream};
 use crate::relay::link::Link;
 use crate::relay::message::{Media, TrackRef, write_media};
 use crate::send::retransmit::Retransmissions;
-use crate::stats::TrackSource;
+use crate::stats::{TrackSource, Traffic};
+
+mod traffic;
 
 /// A layer of several counts as silent after this: longer than the pauses of a slow screen share.
 const SILENT_AFTER: Duration = Duration::from_millis(1_200);
@@ -156,6 +158,8 @@ pub struct Track {
     pub has_nack: bool,
     /// Key frames may be asked for.
     pub has_pli: bool,
+    /// Traffic of removed layers, subscriptions and relays.
+    ended: Traffic,
 }
 
 /// A packet in a layer's ring that subscribers are still to get.
@@ -214,6 +218,7 @@ impl Track {
             },
             has_nack: false,
             has_pli: false,
+            ended: Traffic::default(),
         };
         track.set_kind(kind, REORDER_CLIENT);
         track
@@ -222,6 +227,7 @@ impl Track {
     /// Makes the layers anew, empty.
     fn set_kind(&mut self, kind: Kind, reordering: Reordering) {
         self.kind = kind;
+        self.ended.add_layers(&self.layers);
         let qualities: &[Quality] = match kind {
             Kind::Audio => &[Quality::Low],
             Kind::Video => &[Quality::Low, Quality::Medium, Quality::High],

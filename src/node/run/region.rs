@@ -298,30 +298,16 @@ async fn observe(group: Group, shards: Arc<Shards>, metrics: Arc<Metrics>) -> an
         set("snapshot_retries", group.health().retries);
         metrics.observe_regions(&group.state());
         metrics.services.observe(group.time(), &group.state());
-        let (mut totals, mut discards) = (BTreeMap::new(), BTreeMap::new());
         let mut paths = BTreeMap::from(PathKind::NAMES.map(|name| (name, 0)));
         for shard in shards.handles() {
             if let Some(view) = shard.inspect().await {
                 for (_, path) in &view.paths {
                     *paths.entry(path.kind.name()).or_insert(0) += 1;
                 }
-                for (what, count) in view.totals() {
-                    *totals.entry(what).or_insert(0) += count;
-                }
-                for (reason, count) in view.discards() {
-                    *discards.entry(reason).or_insert(0) += count;
-                }
             }
         }
-        for (family, counts) in [
-            (&metrics.media, totals),
-            (&metrics.discards, discards),
-            (&metrics.paths, paths),
-        ] {
-            for (label, count) in counts {
-                let count = i64::try_from(count).unwrap_or(i64::MAX);
-                family.with_label_values(&[label]).set(count);
-            }
+        for (kind, count) in paths {
+            metrics.paths.with_label_values(&[kind]).set(count);
         }
     }
 }

@@ -15,9 +15,11 @@ impl Router {
         let mut stats = Stats {
             discards: self.discards.clone(),
             packets_passed_on: self.packets_passed_on,
+            traffic: self.ended,
             ..Stats::default()
         };
         for (_, track) in &self.tracks {
+            stats.traffic += track.traffic();
             stats.tracks.push(track_stats(track));
             let subscriptions = track.subscriptions.iter();
             stats

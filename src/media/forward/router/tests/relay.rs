@@ -358,3 +358,27 @@ fn a_router_without_tracks_wakes_up_for_pings_only() {
     assert!((500..=1_000).contains(&rest.as_millis()), "{rest:?}");
     assert!(router.stats(world.now).links[0].is_up);
 }
+
+#[test]
+fn traffic_counters_survive_removal_of_subscriptions_relays_and_tracks() {
+    let mut world = World::new(2, 42);
+    let publisher = Publisher::audio(1, "TR_a");
+    let info = publisher.info.clone();
+    world.publish(0, publisher);
+    world.route(&info, 0, 1, 1);
+    for (node, peer) in [(0, 2), (0, 3), (1, 4)] {
+        world.subscribe(node, Subscriber::new(peer, "TR_a", Kind::Audio, false));
+    }
+    world.run_ms(500);
+    let now = world.now;
+    let traffic = |world: &World| [0, 1].map(|node| world.nodes[node].router.stats(now).traffic);
+    let before = traffic(&world);
+    assert!(before[0].relayed_packets > 0 && before[1].sent_packets > 0);
+    let router = &mut world.nodes[0].router;
+    router.unsubscribe(now, PeerId(2), &info.sid);
+    router.stop_relay_to(now, &info.sid, node_id(1));
+    router.remove_peer(now, PeerId(1));
+    router.remove_peer(now, PeerId(3));
+    world.nodes[1].router.unpublish(now, &info.sid);
+    assert_eq!(traffic(&world), before);
+}

@@ -1,0 +1,60 @@
+//! A track's traffic counters. They outlive its layers, subscriptions and relays, so metrics never decrease.
+
+use flotilla_model::id::NodeId;
+
+use super::{Layer, Outbound, Track};
+use crate::command::PeerId;
+use crate::forward::subscription::Subscription;
+use crate::stats::Traffic;
+
+impl Track {
+    /// Returns the traffic since the track was created.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        let mut traffic = self.ended;
+        traffic.add_layers(&self.layers);
+        for subscription in &self.subscriptions {
+            traffic.add_subscription(subscription);
+        }
+        for relay in &self.outbound {
+            traffic.add_relay(relay);
+        }
+        traffic
+    }
+
+    /// Removes a peer's subscription and keeps its traffic counts.
+    pub fn remove_subscription(&mut self, peer: PeerId) {
+        if let Ok(index) = self.find_subscription(peer) {
+            self.ended
+                .add_subscription(&self.subscriptions.remove(index));
+        }
+    }
+
+    /// Removes the relay to a node and keeps its traffic counts.
+    pub fn remove_outbound(&mut self, node: NodeId) {
+        for relay in self.outbound.extract_if(.., |relay| relay.node == node) {
+            self.ended.add_relay(&relay);
+        }
+    }
+}
+
+impl Traffic {
+    pub(super) fn add_layers(&mut self, layers: &[Layer]) {
+        for Layer { stream, .. } in layers {
+            self.received_packets += stream.counters.packets;
+            self.received_bytes += stream.counters.bytes;
+            self.received_packets_lost += stream.nack.given_up();
+        }
+    }
+
+    fn add_subscription(&mut self, subscription: &Subscription) {
+        self.sent_packets += subscription.packets;
+        self.sent_bytes += subscription.bytes;
+        self.sent_retransmissions += subscription.cold.retransmissions.sent();
+    }
+
+    fn add_relay(&mut self, relay: &Outbound) {
+        self.relayed_packets += relay.packets;
+        self.relayed_bytes += relay.bytes;
+    }
+}
