@@ -3,6 +3,7 @@
 mod api;
 mod blobs;
 mod connectivity;
+mod enforcement;
 mod failover;
 mod floating;
 mod leader_loss;
