@@ -8,9 +8,9 @@ pub use flotilla_model::media::{Channel, Quirks, Settings};
 use flotilla_model::track::{Kind, Track};
 
 use crate::backlog::Share;
-use crate::peer::passage::Passage;
 use crate::peer::sdp::Parsed;
-use crate::peer::transport::TransportSnapshot;
+use crate::takeover::snapshot::Passage;
+use crate::takeover::snapshot::TransportSnapshot;
 
 /// One peer connection, chosen by the shell; unique within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -14,14 +14,11 @@
 //! peer whose client misbehaves fails alone.
 
 mod addresses;
-mod checkpoint;
 mod commands;
-mod going_on;
-mod loans;
-mod peer;
+pub(crate) mod peer;
 mod schedule;
 mod tracks;
-mod wire;
+pub(crate) mod wire;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -49,11 +46,11 @@ use crate::quota;
 use crate::relay::loan::Way;
 use crate::rtp::rtcp;
 use crate::stats::Stats;
+use crate::takeover::proxy::Loans;
 use crate::tick::LEAD;
 use crate::transmit::TransmitQueue;
 
 use addresses::Addresses;
-use loans::Loans;
 use peer::Peer;
 use schedule::Schedule;
 use tracks::Tracks;
@@ -170,20 +167,20 @@ pub struct EngineStats {
 
 /// See the module's documentation.
 pub struct Engine {
-    config: EngineConfig,
-    started: Instant,
-    rng: ChaCha12Rng,
-    peers: IdMap<PeerId, Box<Peer>>,
+    pub(crate) config: EngineConfig,
+    pub(crate) started: Instant,
+    pub(crate) rng: ChaCha12Rng,
+    pub(crate) peers: IdMap<PeerId, Box<Peer>>,
     /// Our ICE user name fragments.
-    ufrags: IdMap<String, PeerId>,
-    addresses: Addresses,
+    pub(crate) ufrags: IdMap<String, PeerId>,
+    pub(crate) addresses: Addresses,
     schedule: Schedule,
     tracks: Tracks,
-    router: Router,
-    transmits: TransmitQueue,
+    pub(crate) router: Router,
+    pub(crate) transmits: TransmitQueue,
     events: VecDeque<Event>,
-    loans: Loans,
-    discards: DiscardCounts,
+    pub(crate) loans: Loans,
+    pub(crate) discards: DiscardCounts,
     candidates: u64,
     data_refused: u64,
     /// Of closed peers.
@@ -280,7 +277,7 @@ impl Engine {
     }
 
     /// A datagram of a client's. Whatever is of an unknown one is left as it was.
-    fn handle_client(
+    pub(crate) fn handle_client(
         &mut self,
         now: Instant,
         from: Path,
@@ -571,7 +568,7 @@ impl Engine {
     }
 
     /// Moves on what a call into a peer has caused: events, datagrams, negotiation, deadline.
-    fn advance(&mut self, now: Instant, id: PeerId) {
+    pub(crate) fn advance(&mut self, now: Instant, id: PeerId) {
         self.take_transport_events(now, id);
         self.negotiate(now, id);
         self.checkpoint_if_due(now, id);
@@ -597,7 +594,7 @@ impl Engine {
         self.reschedule(id);
     }
 
-    fn reschedule(&mut self, id: PeerId) {
+    pub(crate) fn reschedule(&mut self, id: PeerId) {
         if let Some(peer) = self.peers.get_mut(&id)
             && let Some(at) = peer.deadline.into_iter().chain(peer.checkpoint.due).min()
             && peer.set_scheduled(at)
@@ -685,7 +682,7 @@ impl Engine {
     }
 
     /// Tells the router and the session what a peer's sections are now.
-    fn sync(&mut self, now: Instant, id: PeerId) {
+    pub(crate) fn sync(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -711,7 +708,7 @@ impl Engine {
         }
     }
 
-    fn push_event(&mut self, event: Event) {
+    pub(crate) fn push_event(&mut self, event: Event) {
         if self.events.len() < EVENTS_MAX {
             self.events.push_back(event);
         } else {

@@ -8,8 +8,8 @@ use flotilla_model::track::{Quality, TrackCodec};
 
 use crate::backlog::Share;
 use crate::command::{Channel, PeerId};
-use crate::peer::passage::Passage;
-use crate::peer::transport::TransportSnapshot;
+use crate::takeover::snapshot::Passage;
+use crate::takeover::snapshot::TransportSnapshot;
 
 /// Something that happened.
 #[derive(Clone, Debug)]

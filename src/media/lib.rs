@@ -23,6 +23,7 @@ pub mod relay;
 pub mod rtp;
 pub mod send;
 pub mod stats;
+pub mod takeover;
 mod tick;
 pub mod transmit;
 pub mod turn;

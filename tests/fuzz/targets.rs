@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use flotilla_media::command::{Channel, Command, PeerId, PeerRole, Quirks, Restore, Settings};
 use flotilla_media::engine::{Engine, EngineConfig};
 use flotilla_media::peer::dtls::Certificate;
-use flotilla_media::peer::transport::TransportSnapshot;
+use flotilla_media::takeover::snapshot::TransportSnapshot;
 use flotilla_media::{codec, peer, rtp};
 use flotilla_model::encoding;
 use flotilla_model::id::{BootId, Identity, NodeId, UnixMillis};

@@ -10,7 +10,7 @@ use crate::command::PeerId;
 use crate::path::Path;
 
 /// The table.
-pub(super) struct Addresses {
+pub(crate) struct Addresses {
     map: HashMap<Path, PeerId, Secret>,
 }
 

@@ -148,7 +148,7 @@ impl Engine {
 
     /// Silently: a client that leaves closes its side itself, and one that moves to another node
     /// must not see its data channels die.
-    pub(super) fn close_peer(&mut self, now: Instant, id: PeerId) {
+    pub(crate) fn close_peer(&mut self, now: Instant, id: PeerId) {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
         };
@@ -299,7 +299,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn subscribe(
+    pub(crate) fn subscribe(
         &mut self,
         now: Instant,
         id: PeerId,

@@ -11,13 +11,13 @@ use crate::command::{PeerId, PeerRole, Quirks, Restore};
 use crate::forward::Router;
 use crate::path::Path;
 use crate::peer::negotiation::{self, Local, Negotiation, Offer, Written};
-use crate::peer::passage::Passage;
 use crate::peer::sctp::ChannelPlan;
 use crate::peer::sdp::Parsed;
 use crate::peer::transport::{
-    Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig, TransportSnapshot,
+    Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig,
 };
 use crate::quota::Quota;
+use crate::takeover::snapshot::{Passage, TransportSnapshot};
 
 /// Source addresses remembered per peer: interfaces times address families, and those before a
 /// network change.
@@ -33,16 +33,16 @@ const SKIP: Skip = Skip {
 };
 
 /// What a peer is made from.
-pub(super) struct Plan {
-    pub(super) role: PeerRole,
-    pub(super) negotiated_channels: bool,
-    pub(super) quirks: Quirks,
-    pub(super) restore: Option<Box<Restore>>,
+pub(crate) struct Plan {
+    pub(crate) role: PeerRole,
+    pub(crate) negotiated_channels: bool,
+    pub(crate) quirks: Quirks,
+    pub(crate) restore: Option<Box<Restore>>,
 }
 
 /// The last offer and answer, for another node that may go on.
 #[derive(Default)]
-pub(super) struct Described {
+pub(crate) struct Described {
     /// The engine's offer that waits for its answer.
     offered: Option<String>,
     agreed: Option<(String, String)>,
@@ -50,28 +50,28 @@ pub(super) struct Described {
 }
 
 impl Described {
-    pub(super) fn offered(&mut self, offer: &str) {
+    pub(crate) fn offered(&mut self, offer: &str) {
         self.offered = Some(offer.to_owned());
     }
 
     /// The client answered what was offered.
-    pub(super) fn answered(&mut self, answer: String) {
+    pub(crate) fn answered(&mut self, answer: String) {
         if let Some(offer) = self.offered.take() {
             self.agree(offer, answer);
         }
     }
 
-    pub(super) fn agree(&mut self, offer: String, answer: String) {
+    pub(crate) fn agree(&mut self, offer: String, answer: String) {
         self.agreed = Some((offer, answer));
         self.is_new = true;
     }
 
-    pub(super) fn agreed(&self) -> Option<&(String, String)> {
+    pub(crate) fn agreed(&self) -> Option<&(String, String)> {
         self.agreed.as_ref()
     }
 
     /// What was agreed on since this was asked last.
-    pub(super) fn take_new(&mut self) -> Option<Box<(String, String)>> {
+    pub(crate) fn take_new(&mut self) -> Option<Box<(String, String)>> {
         let is_new = std::mem::take(&mut self.is_new);
         self.agreed.clone().filter(|_| is_new).map(Box::new)
     }
@@ -79,38 +79,38 @@ impl Described {
 
 /// When a peer's state is reported.
 #[derive(Default)]
-pub(super) struct Checkpoint {
+pub(crate) struct Checkpoint {
     /// The last one, and how far the traffic was.
-    pub(super) made: Option<(Instant, Progress)>,
-    pub(super) due: Option<Instant>,
+    pub(crate) made: Option<(Instant, Progress)>,
+    pub(crate) due: Option<Instant>,
     /// Due because of something that the progress may not show.
-    pub(super) is_urgent: bool,
+    pub(crate) is_urgent: bool,
 }
 
-pub(super) struct Peer {
-    pub(super) role: PeerRole,
-    pub(super) transport: Transport,
+pub(crate) struct Peer {
+    pub(crate) role: PeerRole,
+    pub(crate) transport: Transport,
     /// Boxed, as the large parts of the transport are.
-    pub(super) negotiation: Box<Negotiation>,
+    pub(crate) negotiation: Box<Negotiation>,
     /// Entries in the address table, oldest first.
     addresses: Vec<Path>,
     /// Continues a connection from another node.
-    pub(super) is_restored: bool,
+    pub(crate) is_restored: bool,
     /// Continues one whose client does not know.
-    pub(super) is_unmissed: bool,
+    pub(crate) is_unmissed: bool,
     /// Another node may serve its client.
-    pub(super) quiet: bool,
+    pub(crate) quiet: bool,
     /// A bit for each payload type that carries video to it.
-    pub(super) video_types: u128,
+    pub(crate) video_types: u128,
     opens_channels: bool,
-    pub(super) described: Described,
-    pub(super) checkpoint: Checkpoint,
+    pub(crate) described: Described,
+    pub(crate) checkpoint: Checkpoint,
     /// Media packets of the client.
-    pub(super) media: Quota,
+    pub(crate) media: Quota,
     /// What its feedback asks for.
-    pub(super) feedback: Quota,
+    pub(crate) feedback: Quota,
     /// When its transport or its negotiation is due.
-    pub(super) deadline: Option<Instant>,
+    pub(crate) deadline: Option<Instant>,
     /// The schedule's entry that counts.
     scheduled: Option<Instant>,
 }
@@ -118,7 +118,7 @@ pub(super) struct Peer {
 impl Peer {
     /// # Errors
     /// Why a connection cannot be continued.
-    pub(super) fn new(
+    pub(crate) fn new(
         now: Instant,
         config: &EngineConfig,
         plan: Plan,
@@ -163,7 +163,7 @@ impl Peer {
     ///
     /// # Errors
     /// Why it cannot.
-    pub(super) fn go_on(
+    pub(crate) fn go_on(
         now: Instant,
         config: &EngineConfig,
         (role, negotiated_channels): (PeerRole, bool),
@@ -207,7 +207,7 @@ impl Peer {
     }
 
     /// Takes an offer over: transport first, as the answer carries its credentials.
-    pub(super) fn answer(
+    pub(crate) fn answer(
         &mut self,
         now: Instant,
         offer: Offer,
@@ -229,7 +229,7 @@ impl Peer {
         Ok(negotiation.answer(now, offer, &local(transport, config), rng))
     }
 
-    pub(super) fn write_offer(
+    pub(crate) fn write_offer(
         &mut self,
         now: Instant,
         config: &EngineConfig,
@@ -244,7 +244,7 @@ impl Peer {
     }
 
     /// Tells the transport what the client's answer said.
-    pub(super) fn take_remote(&mut self, now: Instant) -> Result<(), RemoteError> {
+    pub(crate) fn take_remote(&mut self, now: Instant) -> Result<(), RemoteError> {
         let Some(remote) = self.negotiation.remote() else {
             return Ok(());
         };
@@ -258,17 +258,17 @@ impl Peer {
     }
 
     /// Its data channels are opened from this side.
-    pub(super) fn opens_channels(&self) -> bool {
+    pub(crate) fn opens_channels(&self) -> bool {
         self.opens_channels
     }
 
     /// The client is connected and this is where its media goes.
-    pub(super) fn lives_at(&self, address: Path) -> bool {
+    pub(crate) fn lives_at(&self, address: Path) -> bool {
         self.transport.is_connected() && self.transport.destination() == Some(address)
     }
 
     /// Path and streams, as far as they were sent; `None` without a path.
-    pub(super) fn passage(&self, now: Instant, id: PeerId, router: &Router) -> Option<Passage> {
+    pub(crate) fn passage(&self, now: Instant, id: PeerId, router: &Router) -> Option<Passage> {
         let mut passage = self.transport.passage()?;
         passage.streams = router.sent(now, id);
         for stream in &mut passage.streams {
@@ -278,12 +278,12 @@ impl Peer {
     }
 
     /// Where valid checks came from, oldest first.
-    pub(super) fn addresses(&self) -> &[Path] {
+    pub(crate) fn addresses(&self) -> &[Path] {
         &self.addresses
     }
 
     /// Remembers an address that a valid check came from.
-    pub(super) fn add_address(&mut self, id: PeerId, address: Path, addresses: &mut Addresses) {
+    pub(crate) fn add_address(&mut self, id: PeerId, address: Path, addresses: &mut Addresses) {
         if addresses.get(address) == Some(id) {
             return;
         }
@@ -303,14 +303,14 @@ impl Peer {
     }
 
     /// Takes the peer out of the address table.
-    pub(super) fn clear_addresses(&mut self, id: PeerId, addresses: &mut Addresses) {
+    pub(crate) fn clear_addresses(&mut self, id: PeerId, addresses: &mut Addresses) {
         for address in self.addresses.drain(..) {
             addresses.remove(address, id);
         }
     }
 
     /// Wants to be woken at this time. Says whether that takes a new entry in the schedule.
-    pub(super) fn set_scheduled(&mut self, at: Instant) -> bool {
+    pub(crate) fn set_scheduled(&mut self, at: Instant) -> bool {
         let is_earlier = self.scheduled.is_none_or(|scheduled| at < scheduled);
         if is_earlier {
             self.scheduled = Some(at);
@@ -319,12 +319,12 @@ impl Peer {
     }
 
     /// Whether its entry for this time is the one that counts.
-    pub(super) fn is_scheduled(&self, at: Instant) -> bool {
+    pub(crate) fn is_scheduled(&self, at: Instant) -> bool {
         self.scheduled == Some(at)
     }
 
     /// An entry came up; says whether it is the one that counts.
-    pub(super) fn take_scheduled(&mut self, now: Instant) -> bool {
+    pub(crate) fn take_scheduled(&mut self, now: Instant) -> bool {
         self.scheduled.take_if(|at| *at <= now).is_some()
     }
 }

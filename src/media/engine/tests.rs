@@ -1,9 +1,9 @@
 //! The engine as a whole, with clients that are real below their SDP.
 
 mod allocations;
-mod going_on;
-mod loans;
+mod proxy;
 mod reports;
+mod restore;
 mod takeover;
 mod world;
 

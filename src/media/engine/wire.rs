@@ -12,13 +12,13 @@ use crate::peer::srtp::{RTCP_OVERHEAD_MAX, RTP_OVERHEAD_MAX, SrtpSender};
 use crate::transmit::TransmitQueue;
 
 /// The engine's peers as the router sees them.
-pub(super) struct PeerWire<'a> {
+pub(crate) struct PeerWire<'a> {
     peers: &'a mut IdMap<PeerId, Box<Peer>>,
     transmits: &'a mut TransmitQueue,
 }
 
 impl<'a> PeerWire<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         peers: &'a mut IdMap<PeerId, Box<Peer>>,
         transmits: &'a mut TransmitQueue,
     ) -> Self {

@@ -6,10 +6,10 @@ use rand::Rng;
 
 use crate::forward::parameters::SendSection;
 use crate::index::IdMap;
-use crate::peer::passage::SentStream;
 use crate::receive::demux::Demux;
 use crate::rtp::twcc::Arrivals;
 use crate::send::congestion::Congestion;
+use crate::takeover::snapshot::SentStream;
 
 /// Round trip to a publisher assumed until a repair measures it.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);

@@ -22,7 +22,6 @@ use crate::forward::peer::Peer;
 use crate::forward::subscription::{Start, Subscription};
 use crate::forward::track::{Outbound, REORDER_CLIENT, Track, hash_of};
 use crate::index::{IdMap, IdSet};
-use crate::peer::passage::{STREAMS_MAX, SentStream};
 use crate::receive::demux::Section;
 use crate::relay::link::{Link, Local};
 use crate::relay::loan::OnLoan;
@@ -30,6 +29,7 @@ use crate::relay::message::write_on_loan;
 use crate::relay::transit::{Course, Passage};
 use crate::rtp::twcc::Arrivals;
 use crate::stats::{Stats, TrackSource, Traffic};
+use crate::takeover::snapshot::path::{STREAMS_MAX, SentStream};
 
 mod describe;
 mod detours;

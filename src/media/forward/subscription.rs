@@ -17,7 +17,6 @@ use crate::forward::rewrite::{
 };
 use crate::forward::select::lower;
 use crate::forward::{Outlet, Wire};
-use crate::peer::passage::{JUMP, SentStream};
 use crate::receive::report::{SenderClock, to_ticks};
 use crate::receive::ring::{Ring, Stored};
 use crate::receive::stream::Stream;
@@ -26,6 +25,7 @@ use crate::rtp::sequence::{distance_32, extend_16};
 use crate::send::report::{REPORT_INTERVAL, Reports};
 use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};
+use crate::takeover::snapshot::{JUMP, SentStream};
 
 /// No layer.
 pub const NO_LAYER: u8 = u8::MAX;

@@ -23,7 +23,7 @@ use message::{Request, Verdict};
 use crate::discard::Discard;
 use crate::fetch::fetch;
 use crate::path::Path;
-use crate::peer::passage::Passage;
+use crate::takeover::snapshot::Passage;
 
 /// User fragment and password of one end.
 #[derive(Clone, PartialEq, Eq)]

@@ -9,16 +9,9 @@
 
 mod brake;
 mod channel;
-mod continuation;
-mod hold;
-mod inward;
-mod ledger;
 mod message;
-mod outward;
 mod packet;
-mod refill;
-mod revival;
-mod search;
+mod takeover;
 mod uptake;
 mod wire;
 
@@ -51,14 +44,14 @@ use crate::peer::contain::contain;
 use crate::reach::Reach;
 use brake::Brake;
 use channel::{Outgoing, label, labelled};
-use continuation::Continuation;
-use hold::Hold;
-use ledger::Ledger;
-use revival::Revival;
+use takeover::hold::Hold;
+use takeover::restart::Revival;
+use takeover::restore::Continuation;
+use takeover::tracker::Ledger;
 use uptake::{Pace, Uptake};
 
-pub(super) use continuation::Former;
-pub(super) use ledger::Standing;
+pub(super) use takeover::restore::Former;
+pub(crate) use takeover::tracker::Standing;
 
 /// Who opens the data channels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

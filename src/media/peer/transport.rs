@@ -4,8 +4,6 @@
 //! datagrams. Media packets do not pass through here: the engine takes [`Transport::sender`] and
 //! [`Transport::receiver`] to them directly. An idle transport costs nothing but its one deadline.
 
-mod snapshot;
-
 #[cfg(test)]
 mod tests;
 
@@ -23,15 +21,13 @@ use crate::fetch::fetch;
 use crate::path::Path;
 use crate::peer::dtls::{Certificate, Dtls, DtlsEvent, Fingerprint};
 use crate::peer::ice::{Credentials, IceAgent, IceChange, IceState, IceTimeouts};
-use crate::peer::passage::{JUMP, Passage, SentStream};
 use crate::peer::sctp::{
     ChannelPlan, DataCounts, DataLimits, Former, Sctp, SctpEvent, SendError, Standing,
 };
 use crate::peer::sdp::Setup;
 use crate::peer::srtp::{SrtpReceiver, SrtpSender};
-use snapshot::{Fields, STREAMS_MAX};
-
-pub use snapshot::TransportSnapshot;
+use crate::takeover::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
+use crate::takeover::snapshot::{JUMP, Passage, SentStream};
 
 /// What a transport is made from.
 #[derive(Clone, Debug)]

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_media::backlog::Share;
-use flotilla_media::peer::passage::Passage;
-use flotilla_media::peer::transport::TransportSnapshot;
+use flotilla_media::takeover::snapshot::Passage;
+use flotilla_media::takeover::snapshot::TransportSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, TrackSid};
 use flotilla_raft::Change;

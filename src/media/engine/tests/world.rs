@@ -22,11 +22,11 @@ use crate::path::{Local, Path, PathKind};
 use crate::peer::demux::{Class, classify};
 use crate::peer::dtls::{self, Certificate, Fingerprint};
 use crate::peer::ice::{self, Credentials};
-use crate::peer::passage::Passage;
 use crate::peer::sctp;
 use crate::peer::sdp::{self, Description};
 use crate::peer::srtp::{Profile, SrtpReceiver, SrtpSender, server_ends};
-use crate::peer::transport::TransportSnapshot;
+use crate::takeover::snapshot::Passage;
+use crate::takeover::snapshot::TransportSnapshot;
 
 /// In the order of Chromium.
 const PROFILES: [SrtpProtectionProfile; 2] = [

@@ -138,7 +138,7 @@ impl DtlsSnapshot {
     }
 
     /// Number of the next record to send.
-    pub(in crate::peer) const fn sequence(&self) -> u64 {
+    pub(crate) const fn sequence(&self) -> u64 {
         self.sequence
     }
 

@@ -18,8 +18,8 @@ use rand::Rng;
 use super::{Assignment, Limits, Negotiation, Refusal, Section, Slot, remote};
 use crate::command::PeerRole;
 use crate::peer::dtls::Fingerprint;
-use crate::peer::passage::SentStream;
 use crate::peer::sdp::{self, Description, Direction, Media, Msid, Parsed, codec, extension};
+use crate::takeover::snapshot::SentStream;
 
 /// How long a section waits for a subscription to the track that it carried. Subscriptions come with
 /// the connection or a moment later; a higher value leaves the sections of tracks that are gone

@@ -1,9 +1,9 @@
 //! Data channels with a client made from rtc-sctp, over a network that loses packets, on a virtual
 //! clock, without the DTLS between.
 
-mod continuation;
 mod pace;
 mod restart;
+mod restore;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

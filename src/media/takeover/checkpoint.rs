@@ -7,10 +7,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::Engine;
 use crate::command::PeerId;
+use crate::engine::Engine;
 use crate::event::Event;
-use crate::peer::passage::SENT_MAX;
+use crate::takeover::snapshot::SENT_MAX;
 use crate::tick::{TICK, last_tick};
 
 /// Least time between two checkpoints of a peer, however much happens: a client that makes up
@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 impl Engine {
     /// Reports a peer's state now, if it is connected.
-    pub(super) fn checkpoint(&mut self, now: Instant, id: PeerId) {
+    pub(crate) fn checkpoint(&mut self, now: Instant, id: PeerId) {
         self.checkpoint_before(now, self.next_checkpoint(now), id);
     }
 
@@ -57,7 +57,7 @@ impl Engine {
 
     /// Something came that the last checkpoint does not tell.
     #[cold]
-    pub(super) fn hasten_checkpoint(&mut self, now: Instant, id: PeerId) {
+    pub(crate) fn hasten_checkpoint(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -71,12 +71,12 @@ impl Engine {
     }
 
     /// Reports a peer's state if it is time and the state has changed.
-    pub(super) fn checkpoint_if_due(&mut self, now: Instant, id: PeerId) {
+    pub(crate) fn checkpoint_if_due(&mut self, now: Instant, id: PeerId) {
         self.checkpoint_if_due_by(now, now, id);
     }
 
     /// The same for a checkpoint that is due by the time `by`, which may be ahead.
-    pub(super) fn checkpoint_if_due_by(&mut self, now: Instant, by: Instant, id: PeerId) {
+    pub(crate) fn checkpoint_if_due_by(&mut self, now: Instant, by: Instant, id: PeerId) {
         let next = self.next_checkpoint(by);
         let Some(peer) = self.peers.get_mut(&id) else {
             return;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::wire::is_before;
+use crate::peer::sctp::wire::is_before;
 
 /// Chunks that wait until it is known what to do with them. Those of the highest TSNs go when there
 /// are more: the client sends them again.

@@ -3,8 +3,8 @@
 
 use std::cmp::Ordering;
 
-use super::ledger::Standing;
-use super::wire::{self, Chunk, Data, Packet};
+use super::tracker::Standing;
+use crate::peer::sctp::wire::{self, Chunk, Data, Packet};
 
 /// How far TSNs go on beyond the checkpoint: farther than a node sends between two checkpoints, and
 /// less than the 100,000 that dcsctp lets a TSN be ahead.

@@ -11,15 +11,15 @@ use std::time::Instant;
 use flotilla_model::id::NodeId;
 use flotilla_model::media::Quirks;
 
-use super::Engine;
-use super::peer::{Peer, Plan};
 use crate::command::{Continuation, PeerId, PeerRole};
+use crate::engine::Engine;
+use crate::engine::peer::{Peer, Plan};
 use crate::event::Event;
 use crate::peer::sdp::Parsed;
 
 impl Engine {
     /// Goes on with another node's connection. One that cannot be waits for its client to resume.
-    pub(super) fn go_on(
+    pub(crate) fn go_on(
         &mut self,
         now: Instant,
         id: PeerId,
@@ -90,7 +90,7 @@ impl Engine {
 
     /// The client of a connection that went on without its knowing has come: the plan is carried out
     /// with what is here, or given back to begin with if client and engine have other sections.
-    pub(super) fn welcome(&mut self, now: Instant, id: PeerId, mut plan: Plan) -> Option<Plan> {
+    pub(crate) fn welcome(&mut self, now: Instant, id: PeerId, mut plan: Plan) -> Option<Plan> {
         let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.is_unmissed) else {
             return Some(plan);
         };

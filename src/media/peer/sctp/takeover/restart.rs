@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
-use super::ledger::NO_STREAM;
-use super::{CHANNELS, Former, PEER, Sctp, Session, contain, transport_config};
+use super::tracker::NO_STREAM;
 use crate::command::Channel;
+use crate::peer::sctp::{CHANNELS, Former, PEER, Sctp, Session, contain, transport_config};
 
 /// First repetition; the time doubles with each.
 const REPEAT_MIN: Duration = Duration::from_millis(150);
@@ -20,7 +20,7 @@ const REPEAT_MIN: Duration = Duration::from_millis(150);
 const REPEAT_MAX: Duration = Duration::from_secs(1);
 
 /// An association to begin, or being begun.
-pub(super) struct Revival {
+pub(crate) struct Revival {
     /// Stream of each channel that is open at the client.
     streams: [Option<u16>; CHANNELS.len()],
     /// The association, once there is one.
@@ -31,7 +31,7 @@ pub(super) struct Revival {
 }
 
 impl Revival {
-    pub(super) fn new(channels: &[(Channel, u16)]) -> Self {
+    pub(crate) fn new(channels: &[(Channel, u16)]) -> Self {
         let mut streams = [None; CHANNELS.len()];
         for (channel, id) in channels {
             // What the client says is not to be trusted: each stream serves one channel.
@@ -48,12 +48,12 @@ impl Revival {
     }
 
     /// Whether this association is the one that was begun here.
-    pub(super) fn is_by(&self, handle: AssociationHandle) -> bool {
+    pub(crate) fn is_by(&self, handle: AssociationHandle) -> bool {
         self.handle == Some(handle)
     }
 
     /// Channels with their streams.
-    pub(super) fn channels(&self) -> Vec<(Channel, u16)> {
+    pub(crate) fn channels(&self) -> Vec<(Channel, u16)> {
         CHANNELS
             .into_iter()
             .zip(self.streams)
@@ -61,12 +61,12 @@ impl Revival {
             .collect()
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.repeat.map(|(at, _)| at)
     }
 
     /// Notes what an association has sent.
-    pub(super) fn sent<'a>(
+    pub(crate) fn sent<'a>(
         &mut self,
         now: Instant,
         handle: AssociationHandle,
@@ -92,14 +92,14 @@ impl Revival {
 impl Sctp {
     /// The client has these channels open on an association that is not known here, but for where it
     /// stood at the former node.
-    pub(in crate::peer) fn revive(&mut self, channels: &[(Channel, u16)], former: Option<Former>) {
+    pub(crate) fn revive(&mut self, channels: &[(Channel, u16)], former: Option<Former>) {
         self.revival = Some(Revival::new(channels));
         self.resumable = former.filter(|former| former.standing.can_continue());
     }
 
     /// Packets reach the client from now on: goes on with the association that waits for this, or
     /// begins it anew.
-    pub(in crate::peer) fn begin(&mut self, now: Instant) {
+    pub(crate) fn begin(&mut self, now: Instant) {
         let Some(revival) = &self.revival else {
             return;
         };
@@ -117,7 +117,7 @@ impl Sctp {
     }
 
     /// The client has an association and is to begin it anew.
-    pub(super) fn begin_anew(&mut self, now: Instant) {
+    pub(crate) fn begin_anew(&mut self, now: Instant) {
         let Some(revival) = &mut self.revival else {
             return;
         };
@@ -138,7 +138,7 @@ impl Sctp {
         let _ = self.drive(now);
     }
 
-    pub(super) fn repeat_handshake(&mut self, now: Instant) {
+    pub(crate) fn repeat_handshake(&mut self, now: Instant) {
         if let Some(revival) = &mut self.revival {
             self.transmits.extend(revival.take_due(now).iter().cloned());
         }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::wire::{self, SACK};
+use crate::peer::sctp::wire::{self, SACK};
 use crate::reach::Reach;
 
 /// How often it is looked whether others hear this node again.
@@ -24,7 +24,7 @@ const LOOK: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_secs(3);
 
 /// Packets that wait for the messages before them.
-pub(super) struct Hold {
+pub(crate) struct Hold {
     /// How long one waits at most; zero: none does.
     max: Duration,
     /// Who is not heard since the packet was to go waits longer.
@@ -47,7 +47,7 @@ struct Waiting {
 }
 
 impl Hold {
-    pub(super) const fn new(max: Duration, reach: Option<Reach>) -> Self {
+    pub(crate) const fn new(max: Duration, reach: Option<Reach>) -> Self {
         Self {
             max,
             reach,
@@ -58,7 +58,7 @@ impl Hold {
     }
 
     /// A message is given out: its number, from 1; 0 if nobody has to say anything of it.
-    pub(super) fn give(&mut self) -> u64 {
+    pub(crate) fn give(&mut self) -> u64 {
         if self.max.is_zero() {
             return 0;
         }
@@ -68,17 +68,17 @@ impl Hold {
     }
 
     /// A message is safe.
-    pub(super) fn take(&mut self, number: u64) {
+    pub(crate) fn take(&mut self, number: u64) {
         self.open.remove(&number);
     }
 
     /// All are.
-    pub(super) fn take_all(&mut self) {
+    pub(crate) fn take_all(&mut self) {
         self.open.clear();
     }
 
     /// A packet is to go out: now, or from [`Hold::poll`] later.
-    pub(super) fn pass(&mut self, now: Instant, packet: Bytes) -> Option<Bytes> {
+    pub(crate) fn pass(&mut self, now: Instant, packet: Bytes) -> Option<Bytes> {
         if self.open.is_empty() || !wire::chunks(&packet).any(|chunk| chunk.kind == SACK) {
             return Some(packet);
         }
@@ -93,7 +93,7 @@ impl Hold {
     }
 
     /// A packet that need not wait any more.
-    pub(super) fn poll(&mut self) -> Option<Bytes> {
+    pub(crate) fn poll(&mut self) -> Option<Bytes> {
         let after = self.waiting.front()?.after;
         if self.open.first().is_some_and(|open| *open <= after) {
             return None;
@@ -101,20 +101,20 @@ impl Hold {
         self.waiting.pop_front().map(|waiting| waiting.packet)
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.waiting.front().map(|waiting| waiting.by)
     }
 
     /// Whether others may lack what the client said last: something waits for longer than it would at a node that
     /// they hear, or is not safe at one that was cut off until now.
-    pub(super) fn may_lose(&self, now: Instant, was_cut_off: bool) -> bool {
+    pub(crate) fn may_lose(&self, now: Instant, was_cut_off: bool) -> bool {
         let first = self.waiting.front();
         let is_late = |waiting: &Waiting| waiting.unheard || waiting.since + self.max < now;
         first.is_some_and(is_late) || was_cut_off && !self.open.is_empty()
     }
 
     /// What is not safe by now is waited for no longer, unless this node may be cut off.
-    pub(super) fn handle_timeout(&mut self, now: Instant) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
         let reach = self.reach.as_ref();
         let is_heard = |since| reach.is_none_or(|reach| reach.is_heard_since(since));
         let mut given_up = 0;
@@ -138,7 +138,7 @@ impl Hold {
     }
 
     /// The association is gone, and its packets with it.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.waiting.clear();
     }
 }

@@ -8,7 +8,7 @@ use crate::peer::dtls::{DtlsSnapshot, Fingerprint};
 use crate::peer::sctp::Standing;
 
 /// Most SSRCs of each kind that a snapshot names; the transport forgets or refuses more as well.
-pub(super) const STREAMS_MAX: usize = 1024;
+pub(crate) const STREAMS_MAX: usize = 1024;
 /// RTP indices have 48 bits, SRTCP indices 31.
 const RTP_INDEX_MAX: u64 = (1 << 48) - 1;
 const RTCP_INDEX_MAX: u64 = (1 << 31) - 1;
@@ -25,24 +25,24 @@ pub struct TransportSnapshot(Fields);
 
 /// What a snapshot says, before it is checked.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Fields {
+pub(crate) struct Fields {
     /// The DTLS session.
-    pub(super) dtls: DtlsSnapshot,
+    pub(crate) dtls: DtlsSnapshot,
     /// SHA-256 of the certificate that the client was shown. It is shown no other, or it would begin
     /// a handshake.
-    pub(super) shown: [u8; 32],
+    pub(crate) shown: [u8; 32],
     /// SSRCs that were sent under. None is used again: that is how no two packets ever get one nonce.
-    pub(super) sent: Vec<u32>,
+    pub(crate) sent: Vec<u32>,
     /// Highest SRTCP index sent.
-    pub(super) rtcp_sent: u32,
+    pub(crate) rtcp_sent: u32,
     /// SSRC and highest index received.
-    pub(super) received: Vec<(u32, u64)>,
+    pub(crate) received: Vec<(u32, u64)>,
     /// The same for SRTCP.
-    pub(super) rtcp_received: Vec<(u32, u64)>,
+    pub(crate) rtcp_received: Vec<(u32, u64)>,
     /// The data channels' association. Last, since former releases do not write it and do not read
     /// so far.
     #[serde(deserialize_with = "none_if_absent")]
-    pub(super) sctp: Option<Standing>,
+    pub(crate) sctp: Option<Standing>,
 }
 
 /// What former releases wrote ends before this field.
@@ -53,7 +53,7 @@ fn none_if_absent<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Standing>
 /// A snapshot says what cannot be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not a transport's snapshot")]
-pub(super) struct Impossible;
+pub(crate) struct Impossible;
 
 impl TryFrom<Fields> for TransportSnapshot {
     type Error = Impossible;
@@ -134,11 +134,11 @@ impl TransportSnapshot {
         &self.0.received
     }
 
-    pub(super) const fn new(fields: Fields) -> Self {
+    pub(crate) const fn new(fields: Fields) -> Self {
         Self(fields)
     }
 
-    pub(super) const fn fields(&self) -> &Fields {
+    pub(crate) const fn fields(&self) -> &Fields {
         &self.0
     }
 }

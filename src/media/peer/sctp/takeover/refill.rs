@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::message;
-use super::wire::{self, Chunk, Data};
+use crate::peer::sctp::message;
+use crate::peer::sctp::wire::{self, Chunk, Data};
 
 /// Chunks behind a gap that are looked at; where there are more, the client's timer is waited for.
 const BEHIND_MAX: usize = 512;

@@ -3,7 +3,7 @@
 
 use super::takeover::{Call, Kinds};
 use super::*;
-use crate::peer::passage::{JUMP, Passage, SENT_MAX};
+use crate::takeover::snapshot::{JUMP, Passage, SENT_MAX};
 
 impl Call {
     /// An engine dies, another takes its address and goes on from the last checkpoints.

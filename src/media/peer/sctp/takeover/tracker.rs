@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::wire::{
+use crate::peer::sctp::wire::{
     self, COOKIE_ECHO, Chunk, Data, FORWARD_TSN, INIT, INIT_ACK, RE_CONFIG, RESET_OUTGOING, SACK,
     is_before, is_before_16,
 };
@@ -16,9 +16,9 @@ use super::wire::{
 /// Streams whose sequence numbers are kept: a client has three channels.
 const STREAMS_MAX: usize = 16;
 /// The stream id that no data channel has (RFC 8832 §3).
-pub(super) const NO_STREAM: u16 = u16::MAX;
+pub(crate) const NO_STREAM: u16 = u16::MAX;
 /// Most skips of earlier nodes that a node repeats. They share one packet, with up to 20 bytes each.
-pub(super) const PENDING_SKIPS_MAX: u16 = 8;
+pub(crate) const PENDING_SKIPS_MAX: u16 = 8;
 /// Handshakes that may be under way at once.
 const HANDSHAKES_MAX: usize = 4;
 /// Where INIT and INIT ACK have their parameters.
@@ -29,51 +29,51 @@ const FORWARD_TSN_SUPPORTED: u16 = 0xc000;
 
 /// An established association.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub(in crate::peer) struct Standing {
+pub(crate) struct Standing {
     /// Tag of the packets that the client sends.
-    pub(super) our_tag: u32,
+    pub(crate) our_tag: u32,
     /// Tag of those that it receives.
-    pub(super) client_tag: u32,
+    pub(crate) client_tag: u32,
     /// The client understands FORWARD TSN.
-    pub(super) skips: bool,
+    pub(crate) skips: bool,
     /// Streams that the client may send on, and that it takes.
-    pub(super) client_streams: (u16, u16),
+    pub(crate) client_streams: (u16, u16),
     /// Bytes that it takes ahead.
-    pub(super) window: u32,
+    pub(crate) window: u32,
     /// Highest TSN sent to it.
-    pub(super) sent: u32,
+    pub(crate) sent: u32,
     /// Highest TSN up to which it was told that everything arrived.
-    pub(super) acknowledged: u32,
+    pub(crate) acknowledged: u32,
     /// Number of our next RE-CONFIG request.
-    pub(super) next_request: u32,
+    pub(crate) next_request: u32,
     /// Next sequence number of each of our streams. The entry of [`NO_STREAM`] counts pending skips instead,
     /// because former releases could not read a loan with another field here.
-    pub(super) streams: Vec<(u16, u16)>,
+    pub(crate) streams: Vec<(u16, u16)>,
 }
 
 impl Standing {
     /// Whether it can be what this node wrote.
-    pub(in crate::peer) const fn is_sane(&self) -> bool {
+    pub(crate) const fn is_sane(&self) -> bool {
         self.our_tag != 0 && self.client_tag != 0 && self.streams.len() <= STREAMS_MAX
     }
 
     /// Whether another node can continue the association. If not, that node restarts it.
-    pub(super) fn can_continue(&self) -> bool {
+    pub(crate) fn can_continue(&self) -> bool {
         self.skips && self.pending_skips() <= PENDING_SKIPS_MAX
     }
 
     /// How many nodes in a row sent a skip without seeing the client acknowledge it.
-    pub(super) fn pending_skips(&self) -> u16 {
+    pub(crate) fn pending_skips(&self) -> u16 {
         self.next_ssn(NO_STREAM)
     }
 
     /// Counts a skip that is on its way to the client.
-    pub(super) fn add_pending_skip(&mut self) {
+    pub(crate) fn add_pending_skip(&mut self) {
         self.skip_ssn(NO_STREAM, self.pending_skips().saturating_add(1));
     }
 
     /// Next sequence number of a stream of ours.
-    pub(super) fn next_ssn(&self, stream: u16) -> u16 {
+    pub(crate) fn next_ssn(&self, stream: u16) -> u16 {
         let mut streams = self.streams.iter();
         streams
             .find(|(id, _)| *id == stream)
@@ -81,7 +81,7 @@ impl Standing {
     }
 
     /// Notes that numbers before these are used up.
-    pub(super) fn skip_ssn(&mut self, stream: u16, next: u16) {
+    pub(crate) fn skip_ssn(&mut self, stream: u16, next: u16) {
         if let Some((_, known)) = self.streams.iter_mut().find(|(id, _)| *id == stream) {
             if is_before_16(*known, next) {
                 *known = next;
@@ -111,7 +111,7 @@ struct Offer {
 
 /// Reads packets.
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     /// Our INIT that was not answered yet.
     offer: Option<Offer>,
     /// The oldest goes first.
@@ -120,24 +120,24 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) const fn standing(&self) -> Option<&Standing> {
+    pub(crate) const fn standing(&self) -> Option<&Standing> {
         self.standing.as_ref()
     }
 
     /// Goes on from another node's ledger.
-    pub(super) fn resume(&mut self, standing: Standing) {
+    pub(crate) fn resume(&mut self, standing: Standing) {
         self.standing = Some(standing);
     }
 
     /// The client has acknowledged this node's skip, and with it all earlier ones.
-    pub(super) fn clear_pending_skips(&mut self) {
+    pub(crate) fn clear_pending_skips(&mut self) {
         if let Some(standing) = &mut self.standing {
             standing.streams.retain(|(id, _)| *id != NO_STREAM);
         }
     }
 
     /// Reads a packet of the client.
-    pub(super) fn note_received(&mut self, packet: &[u8]) {
+    pub(crate) fn note_received(&mut self, packet: &[u8]) {
         // Both come alone.
         let Some(chunk) = wire::chunks(packet).next() else {
             return;
@@ -166,7 +166,7 @@ impl Ledger {
     }
 
     /// Reads a packet to the client.
-    pub(super) fn note_sent(&mut self, packet: &[u8]) {
+    pub(crate) fn note_sent(&mut self, packet: &[u8]) {
         let Some(tag) = wire::tag(packet) else {
             return;
         };

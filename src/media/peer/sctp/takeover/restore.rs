@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
-use super::inward::{FIRST, Inward};
-use super::ledger::Standing;
-use super::outward::Outward;
-use super::packet::has_checksum;
-use super::revival::Revival;
-use super::wire::{self, Packet};
-use super::{
+use super::inbound::{FIRST, Inward};
+use super::outbound::Outward;
+use super::restart::Revival;
+use super::tracker::Standing;
+use crate::command::Channel;
+use crate::discard::Discard;
+use crate::peer::sctp::packet::has_checksum;
+use crate::peer::sctp::wire::{self, Packet};
+use crate::peer::sctp::{
     Association, CHANNELS, DatagramEvent, Endpoint, PEER, Payload, Sctp, Session, TransportConfig,
     contain, transport_config,
 };
-use crate::command::Channel;
-use crate::discard::Discard;
 
 /// First repetition of an unanswered skip; the time doubles with each.
 const REPEAT_MIN: Duration = Duration::from_millis(150);
@@ -41,7 +41,7 @@ const PARAMETERS: [u8; 16] = [
 
 /// What follows from a packet or from time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// Nothing but what is in the queues.
     GoOn,
     /// The client has accepted us: the association can be used.
@@ -52,11 +52,11 @@ pub(super) enum Verdict {
 
 /// What is known of an association that another node began.
 #[derive(Clone, Debug)]
-pub(in crate::peer) struct Former {
+pub(crate) struct Former {
     /// Where it stood at the last checkpoint.
-    pub(in crate::peer) standing: Standing,
+    pub(crate) standing: Standing,
     /// Number of the client's reliable messages up to which all nodes have them.
-    pub(in crate::peer) sequence: u32,
+    pub(crate) sequence: u32,
 }
 
 /// The client has not accepted yet.
@@ -67,7 +67,7 @@ struct Trial {
 }
 
 /// An association that goes on here.
-pub(super) struct Continuation {
+pub(crate) struct Continuation {
     channels: Vec<(Channel, u16)>,
     handle: AssociationHandle,
     /// Tag of packets to the library.
@@ -87,7 +87,7 @@ pub(super) struct Continuation {
 impl Continuation {
     /// Begins; the skip is in the outbox. The second part is where the association stands then.
     /// `None` if the library does not play along.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         now: Instant,
         former: Former,
         channels: &[(Channel, u16)],
@@ -133,30 +133,30 @@ impl Continuation {
         Some((this, standing))
     }
 
-    pub(super) const fn handle(&self) -> AssociationHandle {
+    pub(crate) const fn handle(&self) -> AssociationHandle {
         self.handle
     }
 
-    pub(super) fn channels(&self) -> &[(Channel, u16)] {
+    pub(crate) fn channels(&self) -> &[(Channel, u16)] {
         &self.channels
     }
 
     /// The library's end, once the client has accepted; or when nothing comes of it.
-    pub(super) fn take_session(&mut self) -> Option<Session> {
+    pub(crate) fn take_session(&mut self) -> Option<Session> {
         self.trial.take().map(|trial| trial.session)
     }
 
     /// Messages of which the former node had the beginning.
-    pub(super) const fn torn(&self) -> u64 {
+    pub(crate) const fn torn(&self) -> u64 {
         self.inward.torn()
     }
 
     /// Whether a packet of the client belongs to this association.
-    pub(super) fn is_for(&self, packet: &[u8]) -> bool {
+    pub(crate) fn is_for(&self, packet: &[u8]) -> bool {
         wire::tag(packet) == Some(self.our_tag)
     }
 
-    pub(super) fn poll_inbox(&mut self) -> Option<Bytes> {
+    pub(crate) fn poll_inbox(&mut self) -> Option<Bytes> {
         // The library can have it once the association is in use.
         if self.trial.is_some() {
             return None;
@@ -164,12 +164,12 @@ impl Continuation {
         self.inbox.pop_front()
     }
 
-    pub(super) fn poll_outbox(&mut self) -> Option<Bytes> {
+    pub(crate) fn poll_outbox(&mut self) -> Option<Bytes> {
         self.outbox.pop_front()
     }
 
     /// Takes a packet of the client, whose checksum has been looked at.
-    pub(super) fn receive(&mut self, now: Instant, packet: &Bytes) -> Verdict {
+    pub(crate) fn receive(&mut self, now: Instant, packet: &Bytes) -> Verdict {
         let mut verdict = Verdict::GoOn;
         let mut out = Packet::like(packet, self.library_tag);
         for chunk in wire::chunks(packet) {
@@ -231,7 +231,7 @@ impl Continuation {
     }
 
     /// A packet of the library as the client gets it.
-    pub(super) fn translate(&mut self, now: Instant, packet: &Bytes) -> Option<Bytes> {
+    pub(crate) fn translate(&mut self, now: Instant, packet: &Bytes) -> Option<Bytes> {
         let mut out = Packet::like(packet, self.client_tag);
         for chunk in wire::chunks(packet) {
             match chunk.kind {
@@ -268,7 +268,7 @@ impl Continuation {
         out.seal()
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         match &self.trial {
             Some(trial) => {
                 let repeat = trial.repeat.map(|(at, _)| at);
@@ -278,7 +278,7 @@ impl Continuation {
         }
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant) -> Verdict {
+    pub(crate) fn handle_timeout(&mut self, now: Instant) -> Verdict {
         let Some(trial) = &mut self.trial else {
             let outcome = self.inward.handle_timeout(now);
             self.inward.take_held(self.library_tag, &mut self.inbox);
@@ -314,7 +314,7 @@ impl Continuation {
 
 impl Sctp {
     /// Goes on with another node's association. False if that cannot be.
-    pub(super) fn resume(
+    pub(crate) fn resume(
         &mut self,
         now: Instant,
         former: Former,
@@ -336,7 +336,7 @@ impl Sctp {
     }
 
     /// Takes a packet of a client whose association is continued.
-    pub(super) fn handle_continued(&mut self, now: Instant, packet: Bytes) -> Result<(), Discard> {
+    pub(crate) fn handle_continued(&mut self, now: Instant, packet: Bytes) -> Result<(), Discard> {
         // It gets a new checksum, which must not hide a wrong one.
         if !has_checksum(&packet) {
             return Err(Discard::Malformed);
@@ -350,7 +350,7 @@ impl Sctp {
     }
 
     /// Lets time pass for an association that is continued.
-    pub(super) fn continue_in_time(&mut self, now: Instant) {
+    pub(crate) fn continue_in_time(&mut self, now: Instant) {
         if let Some(continuation) = &mut self.continuation {
             let verdict = continuation.handle_timeout(now);
             self.follow(now, verdict);
@@ -358,7 +358,7 @@ impl Sctp {
     }
 
     /// Nothing more is translated: another association has taken its place.
-    pub(super) fn abandon_continuation(&mut self) {
+    pub(crate) fn abandon_continuation(&mut self) {
         if let Some(session) = self.drop_continuation().and_then(|mut c| c.take_session()) {
             self.forget(&session);
         }

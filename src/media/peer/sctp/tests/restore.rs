@@ -5,9 +5,9 @@ use dcsctp::api::DcSctpSocket;
 
 use super::restart::{BINARY, Browser, DELAY, Link};
 use super::*;
-use crate::peer::sctp::continuation::Former;
-use crate::peer::sctp::ledger::PENDING_SKIPS_MAX;
 use crate::peer::sctp::packet;
+use crate::peer::sctp::takeover::restore::Former;
+use crate::peer::sctp::takeover::tracker::PENDING_SKIPS_MAX;
 use crate::peer::sctp::wire;
 
 const STREAM: u16 = 2;

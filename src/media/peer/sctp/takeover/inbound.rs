@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::refill::{Refill, number_of};
 use super::search::{Held, Search};
-use super::wire::{self, Chunk, Data, Packet, is_before};
+use crate::peer::sctp::wire::{self, Chunk, Data, Packet, is_before};
 
 /// TSN that the library expects first.
 pub(super) const FIRST: u32 = 1 << 30;

@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::NodeId;
 
-use super::Engine;
-use super::wire::PeerWire;
 use crate::command::{Continuation, PeerId};
 use crate::discard::Discard;
+use crate::engine::Engine;
+use crate::engine::wire::PeerWire;
 use crate::event::Event;
 use crate::index::IdMap;
 use crate::path::{Local, Path, PathKind};
@@ -40,7 +40,7 @@ const LENDERS_MAX: usize = 255;
 
 /// Both sides of an engine's loans.
 #[derive(Default)]
-pub(super) struct Loans {
+pub(crate) struct Loans {
     /// Paths of former clients, by the name that they have between nodes.
     lent: HashMap<(SocketAddr, u8), Lent>,
     /// Nodes that paths are or were borrowed from, by slot.
@@ -57,7 +57,7 @@ struct Lent {
 
 impl Loans {
     /// Paths that are lent now.
-    pub(super) fn lent(&self, now: Instant) -> usize {
+    pub(crate) fn lent(&self, now: Instant) -> usize {
         self.lent.values().filter(|lent| lent.until > now).count()
     }
 
@@ -78,7 +78,7 @@ impl Loans {
     }
 
     /// This engine's end of a path at another node; `None` if there are too many nodes.
-    pub(super) fn borrowed_kind(&mut self, node: NodeId, local: Local) -> Option<PathKind> {
+    pub(crate) fn borrowed_kind(&mut self, node: NodeId, local: Local) -> Option<PathKind> {
         let slot = match self.lenders.iter().position(|known| *known == node) {
             Some(slot) => slot,
             None if self.lenders.len() == LENDERS_MAX => return None,
@@ -93,7 +93,7 @@ impl Loans {
         })
     }
 
-    pub(super) fn borrow(&mut self, id: PeerId, path: Path) {
+    pub(crate) fn borrow(&mut self, id: PeerId, path: Path) {
         self.borrowed.insert(id, path);
     }
 
@@ -170,7 +170,7 @@ impl Engine {
     }
 
     /// Passes on what has happened on a path that is lent.
-    pub(super) fn tell_borrower(
+    pub(crate) fn tell_borrower(
         &mut self,
         now: Instant,
         path: Path,
@@ -184,7 +184,7 @@ impl Engine {
     }
 
     /// The relay packet taken last may have held a client's datagram.
-    pub(super) fn take_on_loan(&mut self, now: Instant, bytes: &mut [u8]) -> Result<(), Discard> {
+    pub(crate) fn take_on_loan(&mut self, now: Instant, bytes: &mut [u8]) -> Result<(), Discard> {
         let Some((node, loan, place)) = self.router.take_on_loan() else {
             return Ok(());
         };
@@ -212,7 +212,7 @@ impl Engine {
     }
 
     /// Fails the peers whose path leads through a lost node. Those in a handover are resuming already.
-    pub(super) fn lose_lender(&mut self, node: NodeId) {
+    pub(crate) fn lose_lender(&mut self, node: NodeId) {
         let stranded = self.paths().filter(|(id, path)| {
             let course = self.loans.course(*path, Way::Done);
             course.is_some_and(|(lender, _)| lender == node)
@@ -225,7 +225,7 @@ impl Engine {
     }
 
     /// A connection that has left its borrowed path, or has ended, no longer needs it.
-    pub(super) fn return_path(&mut self, id: PeerId) {
+    pub(crate) fn return_path(&mut self, id: PeerId) {
         let Some(&client) = self.loans.borrowed.get(&id) else {
             return;
         };
@@ -240,7 +240,7 @@ impl Engine {
     }
 
     /// What waits in the queue for clients on borrowed paths goes to the lenders.
-    pub(super) fn wrap_borrowed(&mut self) {
+    pub(crate) fn wrap_borrowed(&mut self) {
         if self.loans.lenders.is_empty() {
             return;
         }

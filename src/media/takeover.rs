@@ -1,0 +1,13 @@
+//! Moves peer connections between engines. See `docs/takeover.md`.
+//!
+//! ```text
+//! previous home: checkpoint ─► snapshot ─► (the shell seals and sends it) ─► new home: restore
+//!                proxy ◄────── the client's datagrams, until its ICE restart ──────► proxy
+//! ```
+//!
+//! The engine owns all state. Data channels are restored in `peer/sctp/takeover`.
+
+mod checkpoint;
+pub(crate) mod proxy;
+mod restore;
+pub mod snapshot;
