@@ -9,7 +9,7 @@ use flotilla_model::track::{Kind, Track};
 
 use crate::backlog::Share;
 use crate::peer::sdp::Parsed;
-use crate::takeover::snapshot::Passage;
+use crate::takeover::snapshot::PathSnapshot;
 use crate::takeover::snapshot::TransportSnapshot;
 
 /// One peer connection, chosen by the shell; unique within a process.
@@ -55,13 +55,13 @@ pub struct Continuation<D = (String, String)> {
     /// Keys and indices, of the last checkpoint or the last moment.
     pub transport: TransportSnapshot,
     /// Path and streams, of the same.
-    pub passage: Passage,
+    pub passage: PathSnapshot,
     /// Last offer and answer: as text, or parsed.
     pub descriptions: D,
 }
 
 impl Continuation {
-    /// Parses the descriptions, as [`Command::GoOn`] needs them. Not to be called on the engine's
+    /// Parses the descriptions, as [`Command::RestorePeer`] needs them. Not to be called on the engine's
     /// thread.
     #[must_use]
     pub fn parse(self) -> Continuation<(Parsed, Parsed)> {
@@ -96,7 +96,7 @@ pub enum Command {
     /// home must be fenced. Tracks that were sent are subscribed to; what the client publishes is still
     /// to be ordered. Data waits until [`Command::CreatePeer`] with the same id says what the client
     /// has; the connection stays the same then, if both sides have the same sections.
-    GoOn {
+    RestorePeer {
         /// Its id.
         peer: PeerId,
         /// Its role.
@@ -106,8 +106,8 @@ pub enum Command {
         /// What its client does badly.
         quirks: Quirks,
         /// The former home, if that lives and lends the path
-        /// ([`crate::engine::Engine::lend`]); `None`: its address is here.
-        lender: Option<NodeId>,
+        /// ([`crate::engine::Engine::start_proxy`]); `None`: its address is here.
+        proxy: Option<NodeId>,
         /// What it goes on from.
         from: Box<Continuation<(Parsed, Parsed)>>,
     },
@@ -146,7 +146,7 @@ pub enum Command {
         peer: PeerId,
     },
     /// The client of a taken-over session says only now which data channels it has open: they go on.
-    ReviveChannels {
+    RestoreChannels {
         /// Which peer.
         peer: PeerId,
         /// As [`Restore::channels`].

@@ -43,10 +43,10 @@ use crate::peer::negotiation::{Due, Limits};
 use crate::peer::sctp::{DataCounts, DataLimits};
 use crate::peer::transport::TransportEvent;
 use crate::quota;
-use crate::relay::loan::Way;
+use crate::relay::proxy::Direction;
 use crate::rtp::rtcp;
 use crate::stats::Stats;
-use crate::takeover::proxy::Loans;
+use crate::takeover::proxy::ProxyTable;
 use crate::tick::LEAD;
 use crate::transmit::TransmitQueue;
 
@@ -91,7 +91,7 @@ pub struct EngineConfig {
     /// How long a connection's checkpoint may be out of date, while packets come.
     pub checkpoint_interval: Duration,
     /// The node's address may move to another: checkpoints say all that is needed to go on without a
-    /// word to the client ([`Command::GoOn`]), and no more is sent between two than that allows.
+    /// word to the client ([`Command::RestorePeer`]), and no more is sent between two than that allows.
     pub moves: bool,
     /// How long a peer may be silent.
     pub timeouts: IceTimeouts,
@@ -154,7 +154,7 @@ pub struct EngineStats {
     /// Messages that clients missed, and senders slowed down.
     pub data: DataCounts,
     /// Paths of former clients that other nodes use.
-    pub lent: usize,
+    pub paths_proxied: usize,
     /// Events dropped because the shell did not poll.
     pub events_dropped: u64,
     /// Datagrams dropped because the shell did not send.
@@ -179,7 +179,7 @@ pub struct Engine {
     pub(crate) router: Router,
     pub(crate) transmits: TransmitQueue,
     events: VecDeque<Event>,
-    pub(crate) loans: Loans,
+    pub(crate) proxies: ProxyTable,
     pub(crate) discards: DiscardCounts,
     candidates: u64,
     data_refused: u64,
@@ -215,7 +215,7 @@ impl Engine {
             router,
             transmits: TransmitQueue::new(config.transmits_max),
             events: VecDeque::new(),
-            loans: Loans::default(),
+            proxies: ProxyTable::default(),
             discards: DiscardCounts::default(),
             candidates: 0,
             data_refused: 0,
@@ -238,10 +238,10 @@ impl Engine {
                 let _ = self
                     .router
                     .handle_relay(now, from.remote(), bytes, &mut wire);
-                self.take_on_loan(now, bytes)
+                self.take_proxied(now, bytes)
             }
             class => match self.handle_client(now, from, bytes, class) {
-                Err(Discard::UnknownPeer) => self.tell_borrower(now, from, Way::Up, bytes),
+                Err(Discard::UnknownPeer) => self.forward_to_home(now, from, Direction::Up, bytes),
                 outcome => outcome,
             },
         };
@@ -322,7 +322,7 @@ impl Engine {
                 self.router.peer_stalled(now, id)
             }
             Some(_) => {}
-            None => _ = self.tell_borrower(now, path, Way::Congested, &[]),
+            None => _ = self.forward_to_home(now, path, Direction::Congested, &[]),
         }
     }
 
@@ -464,7 +464,7 @@ impl Engine {
 
     /// Datagrams to send. The shell sends them all, then clears the queue.
     pub fn transmits(&mut self) -> &mut TransmitQueue {
-        self.wrap_borrowed();
+        self.wrap_proxied();
         &mut self.transmits
     }
 
@@ -484,7 +484,7 @@ impl Engine {
                 sum += peer.transport.data_counts();
                 sum
             }),
-            lent: self.loans.lent(now),
+            paths_proxied: self.proxies.served_count(now),
             events_dropped: self.events_dropped,
             transmits_dropped: self.transmits.dropped(),
             discards: self.discards.clone(),
@@ -502,7 +502,7 @@ impl Engine {
         let receiver = peer.transport.receiver().ok_or(Discard::NotConnected)?;
         let len = receiver.unprotect_rtp(bytes)?;
         if receiver.take_news() {
-            self.hasten_checkpoint(now, id);
+            self.checkpoint_soon(now, id);
         }
         let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
         let _ = self
@@ -572,7 +572,7 @@ impl Engine {
         self.take_transport_events(now, id);
         self.negotiate(now, id);
         self.checkpoint_if_due(now, id);
-        self.return_path(id);
+        self.release_proxy(id);
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -624,7 +624,7 @@ impl Engine {
                 }
                 TransportEvent::ChannelOpen(channel) => {
                     // Where its association stands is not in the checkpoint of the connection.
-                    self.hasten_checkpoint(now, id);
+                    self.checkpoint_soon(now, id);
                     self.push_event(Event::ChannelOpen { peer: id, channel });
                 }
                 TransportEvent::Data {

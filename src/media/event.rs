@@ -8,7 +8,7 @@ use flotilla_model::track::{Quality, TrackCodec};
 
 use crate::backlog::Share;
 use crate::command::{Channel, PeerId};
-use crate::takeover::snapshot::Passage;
+use crate::takeover::snapshot::PathSnapshot;
 use crate::takeover::snapshot::TransportSnapshot;
 
 /// Something that happened.
@@ -155,7 +155,7 @@ pub enum Event {
         /// Its transport.
         snapshot: Box<TransportSnapshot>,
         /// Its path and streams, if the node's address moves.
-        passage: Option<Box<Passage>>,
+        passage: Option<Box<PathSnapshot>>,
         /// Its last offer and answer, under the same condition and when they are new.
         descriptions: Option<Box<(String, String)>>,
     },

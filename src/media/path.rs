@@ -50,9 +50,9 @@ pub enum PathKind {
         carrier: Carrier,
     },
     /// A path at another node, which passes the datagrams on.
-    Borrowed {
+    Proxied {
         /// That node's slot in this engine.
-        lender: u8,
+        proxy: u8,
         /// The path's [`Local`] there.
         local: u8,
     },
@@ -82,7 +82,7 @@ impl PathKind {
             Self::Udp(_) => 0,
             Self::Tcp(_) => 1,
             Self::Turn { carrier, .. } => 2 + carrier as usize,
-            Self::Borrowed { .. } => 5,
+            Self::Proxied { .. } => 5,
         }]
     }
 
@@ -93,7 +93,7 @@ impl PathKind {
             Self::Udp(local) => Some(local),
             Self::Tcp(_) => Some(TCP),
             Self::Turn { peer, .. } => Some(*TURN.start() + peer as Local),
-            Self::Borrowed { .. } => None,
+            Self::Proxied { .. } => None,
         }
     }
 
@@ -103,7 +103,7 @@ impl PathKind {
         match self {
             Self::Udp(_) => false,
             Self::Tcp(_) | Self::Turn { .. } => true,
-            Self::Borrowed { local, .. } => local as Local >= *TURN.start(),
+            Self::Proxied { local, .. } => local as Local >= *TURN.start(),
         }
     }
 }

@@ -143,7 +143,7 @@ pub fn command(
         Command::RestartIce => engine::Command::RestartIce {
             peer: of(Target::Subscriber),
         },
-        Command::ReviveChannels { channels, sequence } => engine::Command::ReviveChannels {
+        Command::RestoreChannels { channels, sequence } => engine::Command::RestoreChannels {
             peer: publisher,
             channels: channels
                 .into_iter()

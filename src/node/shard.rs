@@ -450,7 +450,7 @@ impl Shard {
                     let was_cut_off = !self.lease.holds(now);
                     let peers = session.peers().into_iter();
                     let lent = peers.filter_map(|peer| {
-                        let lent = engine.lend(now, peer, to, was_cut_off);
+                        let lent = engine.start_proxy(now, peer, to, was_cut_off);
                         let lent = lent.inspect_err(|reason| {
                             info!(peer = peer.0, reason, "a path is not lent");
                         });

@@ -66,7 +66,7 @@ pub enum Command {
     /// v0: offer again on the subscriber connection with new ICE credentials.
     RestartIce,
     /// One connection: the client says only after [`Command::CreatePeers`] which data channels it has.
-    ReviveChannels {
+    RestoreChannels {
         /// As [`Restore::channels`].
         channels: Vec<(Target, Channel, u16)>,
         /// As [`Restore::sequence`].

@@ -33,32 +33,26 @@ impl Engine {
                 };
                 self.create_peer(now, peer, plan);
             }
-            Command::GoOn {
+            Command::RestorePeer {
                 peer,
                 role,
                 negotiated_channels,
                 quirks,
-                lender,
+                proxy,
                 from,
-            } => self.go_on(
-                now,
-                peer,
-                (role, negotiated_channels, quirks),
-                lender,
-                *from,
-            ),
+            } => self.restore_peer(now, peer, (role, negotiated_channels, quirks), proxy, *from),
             Command::Export { peer } => self.checkpoint(now, peer),
             Command::ClosePeer { peer } => self.close_peer(now, peer),
             Command::Offer { peer, id, sdp } => self.take_offer(now, peer, id, *sdp),
             Command::Answer { peer, id, sdp } => self.take_answer(now, peer, id, *sdp),
             Command::RestartIce { peer } => self.restart_ice(now, peer),
-            Command::ReviveChannels {
+            Command::RestoreChannels {
                 peer: id,
                 channels,
                 sequence,
             } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
-                    peer.transport.revive_channels(&channels, sequence);
+                    peer.transport.restore_channels(&channels, sequence);
                     peer.transport.resume_channels(now);
                     self.advance(now, id);
                 }
@@ -110,7 +104,7 @@ impl Engine {
             }
             Command::SetDetour { node, via } => self.router.set_detour(now, node, via),
             Command::RemoveLink { node } => self.router.remove_link(now, node),
-            Command::NodeLost { node } => self.lose_lender(node),
+            Command::NodeLost { node } => self.handle_proxy_lost(node),
             Command::RelayTo { track, node } => self.router.relay_to(now, &track, node),
             Command::StopRelayTo { track, node } => self.router.stop_relay_to(now, &track, node),
             Command::RelayFrom { track, node, epoch } => {
@@ -121,7 +115,7 @@ impl Engine {
     }
 
     pub(super) fn create_peer(&mut self, now: Instant, id: PeerId, plan: Plan) {
-        let Some(plan) = self.welcome(now, id, plan) else {
+        let Some(plan) = self.resume_restored(now, id, plan) else {
             return;
         };
         if self.peers.contains_key(&id) {
@@ -157,7 +151,7 @@ impl Engine {
         self.ufrags.retain(|_, owner| *owner != id);
         self.tracks.remove_peer(id);
         self.router.remove_peer(now, id);
-        self.return_path(id);
+        self.release_proxy(id);
     }
 
     fn take_offer(&mut self, now: Instant, id: PeerId, number: u32, mut sdp: Parsed) {
@@ -255,7 +249,11 @@ impl Engine {
         self.router.publish(now, id, &track, epoch);
         self.announce(now, &track, Some(id));
         self.sync(now, id);
-        if self.peers.get(&id).is_some_and(|peer| peer.is_unmissed) {
+        if self
+            .peers
+            .get(&id)
+            .is_some_and(|peer| peer.is_awaiting_resume)
+        {
             // It is connected already: its picture is missing now.
             self.router.peer_resumed(now, id);
         }

@@ -17,7 +17,7 @@ use crate::peer::transport::{
     Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig,
 };
 use crate::quota::Quota;
-use crate::takeover::snapshot::{Passage, TransportSnapshot};
+use crate::takeover::snapshot::{PathSnapshot, TransportSnapshot};
 
 /// Source addresses remembered per peer: interfaces times address families, and those before a
 /// network change.
@@ -97,7 +97,7 @@ pub(crate) struct Peer {
     /// Continues a connection from another node.
     pub(crate) is_restored: bool,
     /// Continues one whose client does not know.
-    pub(crate) is_unmissed: bool,
+    pub(crate) is_awaiting_resume: bool,
     /// Another node may serve its client.
     pub(crate) quiet: bool,
     /// A bit for each payload type that carries video to it.
@@ -146,7 +146,7 @@ impl Peer {
             negotiation: Box::new(negotiation),
             addresses: Vec::new(),
             is_restored,
-            is_unmissed: false,
+            is_awaiting_resume: false,
             quiet: false,
             video_types: 0,
             opens_channels,
@@ -163,17 +163,17 @@ impl Peer {
     ///
     /// # Errors
     /// Why it cannot.
-    pub(crate) fn go_on(
+    pub(crate) fn restore(
         now: Instant,
         config: &EngineConfig,
         (role, negotiated_channels): (PeerRole, bool),
-        (snapshot, passage): (&TransportSnapshot, &Passage),
+        (snapshot, passage): (&TransportSnapshot, &PathSnapshot),
         mut descriptions: (Parsed, Parsed),
         rng: &mut impl Rng,
     ) -> Result<Self, String> {
         let transport = transport_config(config, role, negotiated_channels);
         let (offer, answer) = (descriptions.0.take_text(), descriptions.1.take_text());
-        let negotiation = Negotiation::go_on(
+        let negotiation = Negotiation::restore_with_ssrcs(
             now,
             role,
             config.limits,
@@ -183,7 +183,7 @@ impl Peer {
         );
         let negotiation = negotiation.map_err(|refusal| refusal.to_string())?;
         let opens_channels = transport.channels != ChannelPlan::Client;
-        let transport = Transport::go_on(now, &transport, (snapshot, passage), SKIP, rng)
+        let transport = Transport::restore(now, &transport, (snapshot, passage), SKIP, rng)
             .map_err(|reason| reason.name().to_owned())?;
         let mut described = Described::default();
         described.agree(offer, answer);
@@ -193,7 +193,7 @@ impl Peer {
             negotiation: Box::new(negotiation),
             addresses: Vec::new(),
             is_restored: true,
-            is_unmissed: true,
+            is_awaiting_resume: true,
             quiet: false,
             video_types: 0,
             opens_channels,
@@ -268,7 +268,12 @@ impl Peer {
     }
 
     /// Path and streams, as far as they were sent; `None` without a path.
-    pub(crate) fn passage(&self, now: Instant, id: PeerId, router: &Router) -> Option<Passage> {
+    pub(crate) fn passage(
+        &self,
+        now: Instant,
+        id: PeerId,
+        router: &Router,
+    ) -> Option<PathSnapshot> {
         let mut passage = self.transport.passage()?;
         passage.streams = router.sent(now, id);
         for stream in &mut passage.streams {
@@ -397,7 +402,7 @@ fn continue_transport(
     });
     // Without channels a client that opens them itself has no association yet, or begins one.
     if !restore.channels.is_empty() || transport.channels != ChannelPlan::Client {
-        continued.revive_channels(&restore.channels, restore.sequence);
+        continued.restore_channels(&restore.channels, restore.sequence);
     }
     continued
 }

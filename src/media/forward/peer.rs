@@ -32,9 +32,9 @@ pub struct Peer {
     /// Hashes of tracks, by the SSRC (media or repair) they are sent under.
     pub sent: IdMap<u32, u64>,
     /// Streams that began at another node and go on here once their subscriptions are bound.
-    pub going_on: Vec<SentStream>,
+    pub restored_streams: Vec<SentStream>,
     /// Since when.
-    pub going_on_since: Option<Instant>,
+    pub restored_at: Option<Instant>,
     /// What its path can take.
     pub congestion: Congestion,
     /// When it is sent reception reports next.
@@ -56,8 +56,8 @@ impl Peer {
             any_ssrc: 0,
             sections: vec![],
             sent: IdMap::default(),
-            going_on: Vec::new(),
-            going_on_since: None,
+            restored_streams: Vec::new(),
+            restored_at: None,
             congestion: Congestion::default(),
             report_at: now,
             remb_bps: 0,

@@ -24,8 +24,8 @@ use crate::forward::track::{Outbound, REORDER_CLIENT, Track, hash_of};
 use crate::index::{IdMap, IdSet};
 use crate::receive::demux::Section;
 use crate::relay::link::{Link, Local};
-use crate::relay::loan::OnLoan;
-use crate::relay::message::write_on_loan;
+use crate::relay::message::write_proxied;
+use crate::relay::proxy::ProxyHeader;
 use crate::relay::transit::{Course, Passage};
 use crate::rtp::twcc::Arrivals;
 use crate::stats::{Stats, TrackSource, Traffic};
@@ -93,7 +93,7 @@ pub struct Router {
     passages: BTreeMap<Course, Passage>,
     packets_passed_on: u64,
     /// A client's datagram in the relay packet taken last: from which node, whose, where in the packet.
-    on_loan: Option<(NodeId, OnLoan, Range<usize>)>,
+    proxied: Option<(NodeId, ProxyHeader, Range<usize>)>,
     timers: Timers,
     /// Tracks with packets that subscribers are still to get, oldest first.
     waiting: VecDeque<usize>,
@@ -121,7 +121,7 @@ impl Router {
             tags: IdMap::default(),
             passages: BTreeMap::new(),
             packets_passed_on: 0,
-            on_loan: None,
+            proxied: None,
             timers: Timers::new(now),
             waiting: VecDeque::with_capacity(64),
             events: VecDeque::with_capacity(64),
@@ -205,9 +205,12 @@ impl Router {
         };
         if let Some(subscription) = track.subscription_mut(peer) {
             subscription.set_section(section, start);
-            let from = state.going_on.iter().find(|from| from.track == *sid);
-            if let Some((from, since)) = from.zip(state.going_on_since) {
-                subscription.go_on(since, from);
+            let from = state
+                .restored_streams
+                .iter()
+                .find(|from| from.track == *sid);
+            if let Some((from, since)) = from.zip(state.restored_at) {
+                subscription.restore(since, from);
             }
             subscription.set_connected(state.is_connected);
         }
@@ -229,13 +232,13 @@ impl Router {
     }
 
     /// The peer's streams began at another node: each goes on as soon as it has its section.
-    pub fn go_on(&mut self, now: Instant, peer: PeerId, streams: Vec<SentStream>) {
+    pub fn restore(&mut self, now: Instant, peer: PeerId, streams: Vec<SentStream>) {
         let state = self
             .peers
             .entry(peer)
             .or_insert_with(|| Peer::new(now, &mut self.rng));
-        state.going_on = streams;
-        state.going_on_since = Some(now);
+        state.restored_streams = streams;
+        state.restored_at = Some(now);
     }
 
     fn start(&mut self) -> Start {
@@ -539,14 +542,20 @@ impl Router {
 
     /// The client's datagram in the relay packet that was taken last, if it held one: from which node, whose
     /// it is, and where in the packet it lies in plain.
-    pub fn take_on_loan(&mut self) -> Option<(NodeId, OnLoan, Range<usize>)> {
-        self.on_loan.take()
+    pub fn take_proxied(&mut self) -> Option<(NodeId, ProxyHeader, Range<usize>)> {
+        self.proxied.take()
     }
 
     /// Gives a client's datagram to another node; nothing happens if that is gone.
-    pub fn carry<W: Wire>(&mut self, node: NodeId, loan: &OnLoan, datagram: &[u8], wire: &mut W) {
+    pub fn carry<W: Wire>(
+        &mut self,
+        node: NodeId,
+        proxy_header: &ProxyHeader,
+        datagram: &[u8],
+        wire: &mut W,
+    ) {
         if let Some(link) = self.links.get_mut(&node) {
-            link.send(wire, |buffer| write_on_loan(buffer, loan, datagram));
+            link.send(wire, |buffer| write_proxied(buffer, proxy_header, datagram));
         }
     }
 

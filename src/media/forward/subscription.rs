@@ -55,7 +55,7 @@ pub struct Subscription {
     is_ready: bool,
     is_started: bool,
     /// Its stream began at another node.
-    goes_on: bool,
+    is_restored: bool,
     /// The hot template carries the mid; the other one lies in the cold part.
     has_mid: bool,
     segment: Segment,
@@ -135,7 +135,7 @@ impl Subscription {
             target: NO_LAYER,
             is_ready: false,
             is_started: false,
-            goes_on: false,
+            is_restored: false,
             has_mid: true,
             segment: Segment::nothing(),
             next: 0,
@@ -237,7 +237,7 @@ impl Subscription {
                 self.cold.reports = Reports::default();
                 self.report_at = None;
                 self.is_started = false;
-                self.goes_on = false;
+                self.is_restored = false;
                 self.blanks = 0;
             }
         }
@@ -267,7 +267,7 @@ impl Subscription {
 
     /// Goes on with a stream of another node where it was, [`JUMP`] packets later. Has no effect under
     /// another SSRC.
-    pub fn go_on(&mut self, now: Instant, from: &SentStream) {
+    pub fn restore(&mut self, now: Instant, from: &SentStream) {
         if self.ssrc() != Some(from.ssrc) || self.packets > 0 {
             return;
         }
@@ -282,13 +282,13 @@ impl Subscription {
         self.last_tl0 = from.tl0;
         let age = Duration::from_millis(age_ms.into());
         self.last_arrived = now.checked_sub(age).unwrap_or(now);
-        self.goes_on = true;
+        self.is_restored = true;
     }
 
     /// Its client has been sent something, here or at the node before.
     #[must_use]
     pub fn has_begun(&self) -> bool {
-        self.packets > 0 || self.goes_on
+        self.packets > 0 || self.is_restored
     }
 
     /// The peer's connection came up or went away.
@@ -455,7 +455,7 @@ impl Subscription {
     /// once a packet has arrived. Sends a few without content, further and further apart, since the
     /// first ones may be lost or come before the client is ready. Media goes on behind them.
     pub fn send_blank<W: Wire>(&mut self, now: Instant, epoch: Instant, wire: &mut W) {
-        let is_waiting = !self.is_started && !self.goes_on && self.blanks < BLANKS_MAX;
+        let is_waiting = !self.is_started && !self.is_restored && self.blanks < BLANKS_MAX;
         if !(is_waiting || self.silence_frames > 0) || now < self.cold.blank_at || !self.is_active()
         {
             return;

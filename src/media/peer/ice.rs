@@ -23,7 +23,7 @@ use message::{Request, Verdict};
 use crate::discard::Discard;
 use crate::fetch::fetch;
 use crate::path::Path;
-use crate::takeover::snapshot::Passage;
+use crate::takeover::snapshot::PathSnapshot;
 
 /// User fragment and password of one end.
 #[derive(Clone, PartialEq, Eq)]
@@ -155,7 +155,7 @@ impl IceAgent {
 
     /// Goes on with the agent of another node, as if its client had just been heard on the path that it
     /// nominated there.
-    pub(super) fn go_on(now: Instant, timeouts: IceTimeouts, passage: &Passage) -> Self {
+    pub(super) fn restore(now: Instant, timeouts: IceTimeouts, passage: &PathSnapshot) -> Self {
         let client = passage.path();
         let local = passage.credentials.iter().map(|(ufrag, pwd)| Credentials {
             ufrag: ufrag.clone(),
@@ -176,11 +176,11 @@ impl IceAgent {
         }
     }
 
-    /// What [`Self::go_on`] needs elsewhere, without streams; `None` before there is a path.
-    pub(super) fn passage(&self) -> Option<Passage> {
+    /// What [`Self::restore`] needs elsewhere, without streams; `None` before there is a path.
+    pub(super) fn passage(&self) -> Option<PathSnapshot> {
         let client = self.nominated?;
         let credentials = self.local.iter();
-        Some(Passage {
+        Some(PathSnapshot {
             credentials: credentials
                 .map(|c| (c.ufrag.clone(), c.pwd.clone()))
                 .collect(),

@@ -1,8 +1,8 @@
 //! Data channels: rtc-sctp carries the messages, rtc-datachannel's DCEP names the channels.
 //!
 //! The transport feeds decrypted packets and encrypts what is polled. The client opens the
-//! association, unless it has one with another node already, which is continued (`continuation`)
-//! or, if that cannot be, begun anew (`revival`); who opens the channels is the [`ChannelPlan`].
+//! association, unless it has one with another node already, which is continued (`takeover::restore`)
+//! or, if that cannot be, begun anew (`restart`); who opens the channels is the [`ChannelPlan`].
 //! What is sent waits in a bounded queue per channel in front of the library, which itself gets
 //! only as much as it can soon send. A client that sends faster than others read is slowed down
 //! (`brake`); one that reads too slowly misses messages (`uptake`). RFC 8831, RFC 8832, RFC 9260.
@@ -45,13 +45,13 @@ use crate::reach::Reach;
 use brake::Brake;
 use channel::{Outgoing, label, labelled};
 use takeover::hold::Hold;
-use takeover::restart::Revival;
-use takeover::restore::Continuation;
-use takeover::tracker::Ledger;
+use takeover::restart::AssociationRestart;
+use takeover::restore::RestoredAssociation;
+use takeover::tracker::AssociationTracker;
 use uptake::{Pace, Uptake};
 
-pub(super) use takeover::restore::Former;
-pub(crate) use takeover::tracker::Standing;
+pub(super) use takeover::restore::PreviousAssociation;
+pub(crate) use takeover::tracker::AssociationState;
 
 /// Who opens the data channels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -183,13 +183,13 @@ pub(super) struct Sctp {
     current: Option<Session>,
     pending: VecDeque<Session>,
     /// Where the association stands, for another node.
-    ledger: Ledger,
+    tracker: AssociationTracker,
     /// Where another node's association stood that is to be continued here.
-    resumable: Option<Former>,
+    resumable: Option<PreviousAssociation>,
     /// The client's association is continued from another node.
-    continuation: Option<Continuation>,
+    restored: Option<RestoredAssociation>,
     /// The client's association is to be begun anew from here.
-    revival: Option<Revival>,
+    restart: Option<AssociationRestart>,
     outgoing: [Outgoing; 3],
     hold: Hold,
     brake: Brake,
@@ -229,10 +229,10 @@ impl Sctp {
             endpoint,
             current: None,
             pending: VecDeque::new(),
-            ledger: Ledger::default(),
+            tracker: AssociationTracker::default(),
             resumable: None,
-            continuation: None,
-            revival: None,
+            restored: None,
+            restart: None,
             outgoing,
             transmits: VecDeque::new(),
             collected: Vec::new(),
@@ -306,11 +306,11 @@ impl Sctp {
             return Err(Discard::LimitReached);
         }
         self.uptake.note_received(&packet);
-        self.ledger.note_received(&packet);
-        if let Some(continuation) = &self.continuation
-            && continuation.is_for(&packet)
+        self.tracker.note_received(&packet);
+        if let Some(restored) = &self.restored
+            && restored.is_for(&packet)
         {
-            return self.handle_continued(now, packet);
+            return self.handle_restored_packet(now, packet);
         }
         self.deliver(now, packet)?;
         self.drive(now)
@@ -354,10 +354,10 @@ impl Sctp {
     }
 
     /// Where the association stands, for another node to continue it.
-    pub(super) fn standing(&self) -> Option<&Standing> {
-        self.ledger
-            .standing()
-            .or_else(|| self.resumable.as_ref().map(|former| &former.standing))
+    pub(super) fn state(&self) -> Option<&AssociationState> {
+        self.tracker
+            .state()
+            .or_else(|| self.resumable.as_ref().map(|former| &former.state))
     }
 
     pub(super) fn poll_transmit(&mut self) -> Option<Bytes> {
@@ -384,7 +384,7 @@ impl Sctp {
     /// Messages received that belong to no channel, are too long, or of which another node had the
     /// beginning.
     pub(super) fn dropped_in(&self) -> u64 {
-        let torn = self.continuation.as_ref().map_or(0, Continuation::torn);
+        let torn = self.restored.as_ref().map_or(0, RestoredAssociation::torn);
         self.dropped_in + self.torn + torn
     }
 
@@ -392,8 +392,12 @@ impl Sctp {
         let sessions = self.current.iter().chain(&self.pending);
         sessions
             .filter_map(|session| session.association.poll_timeout())
-            .chain(self.revival.as_ref().and_then(Revival::deadline))
-            .chain(self.continuation.as_ref().and_then(Continuation::deadline))
+            .chain(self.restart.as_ref().and_then(AssociationRestart::deadline))
+            .chain(
+                self.restored
+                    .as_ref()
+                    .and_then(RestoredAssociation::deadline),
+            )
             .chain(self.hold.deadline())
             .chain(self.brake.deadline())
             .chain(self.look_at)
@@ -411,7 +415,7 @@ impl Sctp {
             }
         });
         self.repeat_handshake(now);
-        self.continue_in_time(now);
+        self.handle_restored_timeout(now);
         self.hold.handle_timeout(now);
         self.transmit_released(now);
         // Both outcomes are final here: a packet's sender would be told why, time is not.
@@ -426,9 +430,9 @@ impl Sctp {
         self.drive_once(now)?;
         // What the library sent may tell what it can have next.
         while let Some(packet) = self
-            .continuation
+            .restored
             .as_mut()
-            .and_then(Continuation::poll_inbox)
+            .and_then(RestoredAssociation::poll_inbox)
         {
             self.deliver(now, packet)?;
             self.drive_once(now)?;
@@ -459,7 +463,7 @@ impl Sctp {
         if session.association.is_closed() {
             self.forget(&session);
             self.close_channels();
-            self.abandon_continuation();
+            self.abandon_restored();
             self.hold.clear();
             self.brake.clear();
         } else {
@@ -478,16 +482,16 @@ impl Sctp {
         let Some(session) = ready.and_then(|at| self.pending.remove(at)) else {
             return;
         };
-        let is_ours = |handle| self.revival.as_ref().is_some_and(|r| r.is_by(handle));
+        let is_ours = |handle| self.restart.as_ref().is_some_and(|r| r.is_by(handle));
         // The client chose this one; the others are its earlier attempts. Only where both ends began
         // at once the one from here may follow, and then counts (RFC 9260 §5.2.4, case B).
         let (kept, others): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.pending)
             .into_iter()
             .partition(|other| is_ours(other.handle));
-        let revived = if is_ours(session.handle) {
-            let revival = self.revival.take();
-            revival
-                .map(|revival| revival.channels())
+        let restarted_channels = if is_ours(session.handle) {
+            let restart = self.restart.take();
+            restart
+                .map(|restart| restart.channels())
                 .unwrap_or_default()
         } else {
             Vec::new()
@@ -497,14 +501,14 @@ impl Sctp {
             self.forget(&other);
         }
         self.close_channels();
-        self.abandon_continuation();
+        self.abandon_restored();
         self.hold.clear();
         self.brake.clear();
         self.current = Some(session);
-        if revived.is_empty() {
+        if restarted_channels.is_empty() {
             self.open_channels(now);
         } else {
-            self.open_agreed(&revived);
+            self.open_agreed(&restarted_channels);
         }
     }
 
@@ -514,10 +518,11 @@ impl Sctp {
             let association = &mut session.association;
             let mut sent = Vec::new();
             broken |= contain("sctp", || collect(now, association, &mut sent)).is_err();
-            if let Some(revival) = &mut self.revival {
-                revival.sent(now, session.handle, sent.iter());
+            if let Some(restart) = &mut self.restart {
+                restart.sent(now, session.handle, sent.iter());
             }
-            sent.iter().for_each(|packet| self.ledger.note_sent(packet));
+            sent.iter()
+                .for_each(|packet| self.tracker.note_sent(packet));
             self.transmits.extend(sent);
         }
         // Those that failed stay until newer ones push them out: before the client's confirmation the
@@ -530,10 +535,8 @@ impl Sctp {
     /// Sends what an association sends, in the client's numbers.
     fn transmit(&mut self, now: Instant, handle: AssociationHandle, packets: &mut Vec<Bytes>) {
         for packet in packets.drain(..) {
-            let packet = match &mut self.continuation {
-                Some(continuation) if continuation.handle() == handle => {
-                    continuation.translate(now, &packet)
-                }
+            let packet = match &mut self.restored {
+                Some(restored) if restored.handle() == handle => restored.translate(now, &packet),
                 _ => Some(packet),
             };
             let packet = packet.and_then(|packet| self.hold.pass(now, packet));
@@ -556,7 +559,7 @@ impl Sctp {
     fn put(&mut self, packet: Option<Bytes>) {
         if let Some(packet) = packet {
             let packet = self.uptake.hurry(packet);
-            self.ledger.note_sent(&packet);
+            self.tracker.note_sent(&packet);
             self.transmits.push_back(packet);
         }
     }

@@ -221,7 +221,7 @@ impl SrtpSender {
     }
 
     /// Goes on above `index` under an SSRC that another node sent under with this key.
-    pub fn go_on(&mut self, ssrc: u32, index: u64) {
+    pub fn restore(&mut self, ssrc: u32, index: u64) {
         self.forbidden.retain(|forbidden| *forbidden != ssrc);
         if let Some(sent) = self.streams.get_or_insert(ssrc, || false) {
             sent.window.advance(index);

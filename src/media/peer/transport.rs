@@ -22,12 +22,13 @@ use crate::path::Path;
 use crate::peer::dtls::{Certificate, Dtls, DtlsEvent, Fingerprint};
 use crate::peer::ice::{Credentials, IceAgent, IceChange, IceState, IceTimeouts};
 use crate::peer::sctp::{
-    ChannelPlan, DataCounts, DataLimits, Former, Sctp, SctpEvent, SendError, Standing,
+    AssociationState, ChannelPlan, DataCounts, DataLimits, PreviousAssociation, Sctp, SctpEvent,
+    SendError,
 };
 use crate::peer::sdp::Setup;
 use crate::peer::srtp::{SrtpReceiver, SrtpSender};
 use crate::takeover::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
-use crate::takeover::snapshot::{JUMP, Passage, SentStream};
+use crate::takeover::snapshot::{JUMP, PathSnapshot, SentStream};
 
 /// What a transport is made from.
 #[derive(Clone, Debug)]
@@ -129,7 +130,7 @@ pub struct Transport {
     /// there, and is sent again.
     awaits_channels: bool,
     /// Where the former node's association with the client stood.
-    standing: Option<Standing>,
+    association: Option<AssociationState>,
     /// Datagrams besides those that wait in the layers: of DTLS, addressed.
     events: VecDeque<TransportEvent>,
 }
@@ -153,7 +154,7 @@ impl Transport {
             begins: false,
             awaits_path: false,
             awaits_channels: false,
-            standing: None,
+            association: None,
             events: VecDeque::new(),
         }
     }
@@ -179,7 +180,7 @@ impl Transport {
         this.fingerprint = Some(state.dtls.client());
         this.shown = snapshot.shown();
         this.awaits_path = true;
-        this.standing.clone_from(&state.sctp);
+        this.association.clone_from(&state.sctp);
         this.sctp.set_dtls_role(this.dtls.is_active());
         this.start_srtp();
         if let Some(sender) = &mut this.sender {
@@ -199,25 +200,25 @@ impl Transport {
 
     /// Continues a session from another node on the path that its client knows, under the SSRCs of the
     /// passage, [`JUMP`] packets beyond what it says was sent. It is connected at once. Data waits for
-    /// [`Self::revive_channels`].
+    /// [`Self::restore_channels`].
     ///
     /// # Errors
     /// As [`Self::import`].
-    pub fn go_on(
+    pub fn restore(
         now: Instant,
         config: &TransportConfig,
-        (snapshot, passage): (&TransportSnapshot, &Passage),
+        (snapshot, passage): (&TransportSnapshot, &PathSnapshot),
         skip: Skip,
         rng: &mut (impl RngCore + ?Sized),
     ) -> Result<Self, Discard> {
         let mut this = Self::import(now, config, snapshot, skip, rng)?;
-        this.ice = IceAgent::go_on(now, config.timeouts, passage);
+        this.ice = IceAgent::restore(now, config.timeouts, passage);
         this.awaits_path = false;
         this.awaits_channels = true;
         let sender = this.sender.as_mut().ok_or(Discard::NotConnected)?;
         for stream in &passage.streams {
-            sender.go_on(stream.ssrc, stream.index + JUMP);
-            sender.go_on(stream.repair_ssrc, stream.repair_index + JUMP);
+            sender.restore(stream.ssrc, stream.index + JUMP);
+            sender.restore(stream.repair_ssrc, stream.repair_index + JUMP);
         }
         this.events.push_back(TransportEvent::Connected);
         Ok(this)
@@ -226,7 +227,7 @@ impl Transport {
     /// What another node needs, besides [`Self::export`], to go on without a word to the client: the
     /// path. Streams are to be filled in ([`Self::note_sent`]). `None` without a path.
     #[must_use]
-    pub fn passage(&self) -> Option<Passage> {
+    pub fn passage(&self) -> Option<PathSnapshot> {
         self.ice.passage()
     }
 
@@ -259,12 +260,12 @@ impl Transport {
     /// it stood, and is begun anew from this side otherwise (RFC 9260 §5.2). Both keep the client's
     /// channels, and they open without a word. `sequence`: number of the client's reliable messages
     /// up to which they have been passed on.
-    pub fn revive_channels(&mut self, channels: &[(Channel, u16)], sequence: u32) {
-        let standing = self.standing.take();
+    pub fn restore_channels(&mut self, channels: &[(Channel, u16)], sequence: u32) {
+        let state = self.association.take();
         self.awaits_channels = false;
-        self.sctp.revive(
+        self.sctp.restore_channels(
             channels,
-            standing.map(|standing| Former { standing, sequence }),
+            state.map(|state| PreviousAssociation { state, sequence }),
         );
     }
 
@@ -293,7 +294,7 @@ impl Transport {
                 .flat_map(|receiver| receiver.rtcp_indices())
                 .take(STREAMS_MAX)
                 .collect(),
-            sctp: self.sctp.standing().or(self.standing.as_ref()).cloned(),
+            sctp: self.sctp.state().or(self.association.as_ref()).cloned(),
         }))
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::codec::Codec;
 use crate::discard::Discard;
-use crate::relay::loan::{OnLoan, Way};
+use crate::relay::proxy::{Direction, ProxyHeader};
 use crate::rtp::extension::Carried;
 
 const MEDIA: u8 = 1;
@@ -138,7 +138,7 @@ pub enum Message<'a> {
     /// The answer.
     Pong(u64),
     /// A datagram of a client whose path one of the two nodes lends to the other.
-    OnLoan(OnLoan, &'a [u8]),
+    Proxied(ProxyHeader, &'a [u8]),
 }
 
 /// Entries of a want message.
@@ -204,11 +204,11 @@ pub fn parse(plain: &[u8]) -> Result<Message<'_>, Discard> {
             .ok_or(Discard::Truncated),
         PING => reader.u64().map(Message::Ping).ok_or(Discard::Truncated),
         PONG => reader.u64().map(Message::Pong).ok_or(Discard::Truncated),
-        CLIENT_UP => parse_on_loan(Way::Up, reader),
-        CLIENT_DOWN => parse_on_loan(Way::Down, reader),
-        CLIENT_DONE => parse_on_loan(Way::Done, reader),
-        CLIENT_VIDEO => parse_on_loan(Way::DownVideo, reader),
-        CLIENT_CONGESTED => parse_on_loan(Way::Congested, reader),
+        CLIENT_UP => parse_proxied(Direction::Up, reader),
+        CLIENT_DOWN => parse_proxied(Direction::Down, reader),
+        CLIENT_DONE => parse_proxied(Direction::Done, reader),
+        CLIENT_VIDEO => parse_proxied(Direction::DownVideo, reader),
+        CLIENT_CONGESTED => parse_proxied(Direction::Congested, reader),
         _ => Err(Discard::Malformed),
     }
 }
@@ -243,9 +243,12 @@ fn parse_media(mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
     Ok(Message::Media(media, reader.0))
 }
 
-fn parse_on_loan(way: Way, mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
+fn parse_proxied(direction: Direction, mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
     let head = reader.array().ok_or(Discard::Truncated)?;
-    Ok(Message::OnLoan(OnLoan::read(way, head), reader.0))
+    Ok(Message::Proxied(
+        ProxyHeader::read(direction, head),
+        reader.0,
+    ))
 }
 
 fn parse_status(mut reader: Reader<'_>) -> Option<Status> {
@@ -379,16 +382,16 @@ pub fn write_pong(buffer: &mut [u8], number: u64) -> usize {
 }
 
 /// Writes a client's datagram; returns the length, 0 if it does not fit.
-pub fn write_on_loan(buffer: &mut [u8], loan: &OnLoan, datagram: &[u8]) -> usize {
-    let kind = match loan.way {
-        Way::Up => CLIENT_UP,
-        Way::Down => CLIENT_DOWN,
-        Way::Done => CLIENT_DONE,
-        Way::DownVideo => CLIENT_VIDEO,
-        Way::Congested => CLIENT_CONGESTED,
+pub fn write_proxied(buffer: &mut [u8], proxy_header: &ProxyHeader, datagram: &[u8]) -> usize {
+    let kind = match proxy_header.direction {
+        Direction::Up => CLIENT_UP,
+        Direction::Down => CLIENT_DOWN,
+        Direction::Done => CLIENT_DONE,
+        Direction::DownVideo => CLIENT_VIDEO,
+        Direction::Congested => CLIENT_CONGESTED,
     };
     let mut writer = Writer::new(buffer, kind);
-    writer.put(&loan.head());
+    writer.put(&proxy_header.head());
     writer.put(datagram);
     writer.finish()
 }

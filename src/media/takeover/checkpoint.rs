@@ -57,7 +57,7 @@ impl Engine {
 
     /// Something came that the last checkpoint does not tell.
     #[cold]
-    pub(crate) fn hasten_checkpoint(&mut self, now: Instant, id: PeerId) {
+    pub(crate) fn checkpoint_soon(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };

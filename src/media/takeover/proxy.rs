@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The former home no longer has the connection's keys in use: it passes on what it cannot read. The
-//! borrower sees the client on a [`PathKind::Borrowed`] path, so that ICE, the tables and the
+//! borrower sees the client on a [`PathKind::Proxied`] path, so that ICE, the tables and the
 //! packet path know no loans; what it queues for such a path is wrapped when the shell asks for it.
 //! A loan is not lent on. A TURN allocation whose peer is another node is lent to that node in the same way.
 
@@ -28,101 +28,115 @@ use crate::event::Event;
 use crate::index::IdMap;
 use crate::path::{Local, Path, PathKind};
 use crate::peer::demux::classify;
-use crate::relay::loan::{OnLoan, Way};
+use crate::relay::proxy::{Direction, ProxyHeader};
 use crate::transmit::DATAGRAM_LEN_MAX;
 
 /// Longest loan: as long as a client may take to come for its session, and to restart ICE.
-const LENT_MAX: Duration = Duration::from_secs(15);
+const PROXY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How much longer a path is lent once it is no longer needed: packets on their way arrive.
-const DONE_AFTER: Duration = Duration::from_millis(500);
+const PROXY_LINGER: Duration = Duration::from_millis(500);
 /// Nodes that paths are borrowed from, one engine's life long.
-const LENDERS_MAX: usize = 255;
+const PROXY_NODES_MAX: usize = 255;
 
 /// Both sides of an engine's loans.
 #[derive(Default)]
-pub(crate) struct Loans {
+pub(crate) struct ProxyTable {
     /// Paths of former clients, by the name that they have between nodes.
-    lent: HashMap<(SocketAddr, u8), Lent>,
+    served: HashMap<(SocketAddr, u8), ProxiedPath>,
     /// Nodes that paths are or were borrowed from, by slot.
-    lenders: Vec<NodeId>,
+    nodes: Vec<NodeId>,
     /// Connections on borrowed paths.
-    borrowed: IdMap<PeerId, Path>,
+    restored: IdMap<PeerId, Path>,
 }
 
-struct Lent {
+struct ProxiedPath {
     path: Path,
     to: NodeId,
     until: Instant,
 }
 
-impl Loans {
+impl ProxyTable {
     /// Paths that are lent now.
-    pub(crate) fn lent(&self, now: Instant) -> usize {
-        self.lent.values().filter(|lent| lent.until > now).count()
+    pub(crate) fn served_count(&self, now: Instant) -> usize {
+        self.served
+            .values()
+            .filter(|proxied| proxied.until > now)
+            .count()
     }
 
-    fn lend(&mut self, now: Instant, path: Path, to: NodeId) {
+    fn serve(&mut self, now: Instant, path: Path, to: NodeId) {
         // Before the table grows, so that it stays near the number of loans.
-        if self.lent.len() == self.lent.capacity() {
-            self.lent.retain(|_, lent| lent.until > now);
-            self.lent.reserve(self.lent.len());
+        if self.served.len() == self.served.capacity() {
+            self.served.retain(|_, proxied| proxied.until > now);
+            self.served.reserve(self.served.len());
         }
-        let until = now + LENT_MAX;
-        self.lent
-            .extend(name(path).map(|name| (name, Lent { path, to, until })));
+        let until = now + PROXY_TIMEOUT;
+        self.served
+            .extend(path_key(path).map(|path_key| (path_key, ProxiedPath { path, to, until })));
     }
 
-    fn find(&mut self, now: Instant, name: (SocketAddr, u8)) -> Result<&mut Lent, Discard> {
-        let lent = self.lent.get_mut(&name).filter(|lent| lent.until > now);
-        lent.ok_or(Discard::UnknownPeer)
+    fn find(
+        &mut self,
+        now: Instant,
+        path_key: (SocketAddr, u8),
+    ) -> Result<&mut ProxiedPath, Discard> {
+        let proxied = self
+            .served
+            .get_mut(&path_key)
+            .filter(|proxied| proxied.until > now);
+        proxied.ok_or(Discard::UnknownPeer)
     }
 
     /// This engine's end of a path at another node; `None` if there are too many nodes.
-    pub(crate) fn borrowed_kind(&mut self, node: NodeId, local: Local) -> Option<PathKind> {
-        let slot = match self.lenders.iter().position(|known| *known == node) {
+    pub(crate) fn proxied_kind(&mut self, node: NodeId, local: Local) -> Option<PathKind> {
+        let slot = match self.nodes.iter().position(|known| *known == node) {
             Some(slot) => slot,
-            None if self.lenders.len() == LENDERS_MAX => return None,
+            None if self.nodes.len() == PROXY_NODES_MAX => return None,
             None => {
-                self.lenders.push(node);
-                self.lenders.len() - 1
+                self.nodes.push(node);
+                self.nodes.len() - 1
             }
         };
-        Some(PathKind::Borrowed {
-            lender: slot.try_into().ok()?,
+        Some(PathKind::Proxied {
+            proxy: slot.try_into().ok()?,
             local: local.try_into().ok()?,
         })
     }
 
-    pub(crate) fn borrow(&mut self, id: PeerId, path: Path) {
-        self.borrowed.insert(id, path);
+    pub(crate) fn insert_restored(&mut self, id: PeerId, path: Path) {
+        self.restored.insert(id, path);
     }
 
     /// The lender of a borrowed path, and the path's name there.
-    fn course(&self, path: Path, way: Way) -> Option<(NodeId, OnLoan)> {
-        let PathKind::Borrowed { lender, local: own } = path.kind else {
+    fn route(&self, path: Path, direction: Direction) -> Option<(NodeId, ProxyHeader)> {
+        let PathKind::Proxied { proxy, local: own } = path.kind else {
             return None;
         };
         let client = path.remote();
         Some((
-            *self.lenders.get(usize::from(lender))?,
-            OnLoan { way, client, own },
+            *self.nodes.get(usize::from(proxy))?,
+            ProxyHeader {
+                direction,
+                client,
+                own,
+            },
         ))
     }
 }
 
 /// What names one of this engine's own paths between nodes.
-fn name(path: Path) -> Option<(SocketAddr, u8)> {
+fn path_key(path: Path) -> Option<(SocketAddr, u8)> {
     Some((path.remote(), path.kind.local()?.try_into().ok()?))
 }
 
 impl Engine {
     /// Closes a connection and lends its path to the node that goes on with it, which is to be given what
-    /// this returns ([`crate::command::Command::GoOn`]). `was_cut_off`: whether others may not have heard this node
+    /// this returns ([`crate::command::Command::RestorePeer`]). `was_cut_off`: whether others may not have heard this node
     /// until now.
     ///
     /// # Errors
     /// Why there is nothing to lend. Nothing has happened then.
-    pub fn lend(
+    pub fn start_proxy(
         &mut self,
         now: Instant,
         id: PeerId,
@@ -151,7 +165,7 @@ impl Engine {
         let descriptions = peer.described.agreed().ok_or("nothing was agreed on yet")?;
         let descriptions = descriptions.clone();
         for path in peer.addresses() {
-            self.loans.lend(now, *path, to);
+            self.proxies.serve(now, *path, to);
         }
         self.close_peer(now, id);
         Ok(Continuation {
@@ -163,60 +177,71 @@ impl Engine {
 
     /// Takes a datagram that a client has sent through its TURN allocation here to another node.
     pub fn handle_datagram_for(&mut self, now: Instant, node: NodeId, from: Path, bytes: &[u8]) {
-        self.loans.lend(now, from, node);
-        if let Err(reason) = self.tell_borrower(now, from, Way::Up, bytes) {
+        self.proxies.serve(now, from, node);
+        if let Err(reason) = self.forward_to_home(now, from, Direction::Up, bytes) {
             self.discards.add(reason);
         }
     }
 
     /// Passes on what has happened on a path that is lent.
-    pub(crate) fn tell_borrower(
+    pub(crate) fn forward_to_home(
         &mut self,
         now: Instant,
         path: Path,
-        way: Way,
+        direction: Direction,
         bytes: &[u8],
     ) -> Result<(), Discard> {
-        let (client, own) = name(path).ok_or(Discard::UnknownPeer)?;
-        let to = self.loans.find(now, (client, own))?.to;
-        self.carry(to, &OnLoan { way, client, own }, bytes);
+        let (client, own) = path_key(path).ok_or(Discard::UnknownPeer)?;
+        let to = self.proxies.find(now, (client, own))?.to;
+        self.carry(
+            to,
+            &ProxyHeader {
+                direction,
+                client,
+                own,
+            },
+            bytes,
+        );
         Ok(())
     }
 
     /// The relay packet taken last may have held a client's datagram.
-    pub(crate) fn take_on_loan(&mut self, now: Instant, bytes: &mut [u8]) -> Result<(), Discard> {
-        let Some((node, loan, place)) = self.router.take_on_loan() else {
+    pub(crate) fn take_proxied(&mut self, now: Instant, bytes: &mut [u8]) -> Result<(), Discard> {
+        let Some((node, proxy_header, range)) = self.router.take_proxied() else {
             return Ok(());
         };
-        let OnLoan { way, client, own } = loan;
-        let datagram = bytes.get_mut(place).ok_or(Discard::Truncated)?;
-        if matches!(way, Way::Up | Way::Congested) {
-            let kind = self.loans.borrowed_kind(node, own.into());
+        let ProxyHeader {
+            direction,
+            client,
+            own,
+        } = proxy_header;
+        let datagram = bytes.get_mut(range).ok_or(Discard::Truncated)?;
+        if matches!(direction, Direction::Up | Direction::Congested) {
+            let kind = self.proxies.proxied_kind(node, own.into());
             let from = Path::new(client, kind.ok_or(Discard::LimitReached)?);
-            if way == Way::Up {
+            if direction == Direction::Up {
                 return self.handle_client(now, from, datagram, classify(datagram));
             }
             self.handle_congestion(now, from);
             return Ok(());
         }
-        let lent = self.loans.find(now, (client, own))?;
-        if lent.to != node {
+        let proxied = self.proxies.find(now, (client, own))?;
+        if proxied.to != node {
             return Err(Discard::UnknownPeer);
         }
-        if way == Way::Done {
-            lent.until = lent.until.min(now + DONE_AFTER);
-        } else if self.transmits.push(lent.path, datagram) && way == Way::DownVideo {
+        if direction == Direction::Done {
+            proxied.until = proxied.until.min(now + PROXY_LINGER);
+        } else if self.transmits.push(proxied.path, datagram) && direction == Direction::DownVideo {
             self.transmits.mark_video();
         }
         Ok(())
     }
 
     /// Fails the peers whose path leads through a lost node. Those in a handover are resuming already.
-    pub(crate) fn lose_lender(&mut self, node: NodeId) {
+    pub(crate) fn handle_proxy_lost(&mut self, node: NodeId) {
         let stranded = self.paths().filter(|(id, path)| {
-            let course = self.loans.course(*path, Way::Done);
-            course.is_some_and(|(lender, _)| lender == node)
-                && !self.loans.borrowed.contains_key(id)
+            let route = self.proxies.route(*path, Direction::Done);
+            route.is_some_and(|(proxy, _)| proxy == node) && !self.proxies.restored.contains_key(id)
         });
         for (peer, _) in stranded.collect::<Vec<_>>() {
             let reason = "the node of its TURN allocation is lost";
@@ -225,45 +250,45 @@ impl Engine {
     }
 
     /// A connection that has left its borrowed path, or has ended, no longer needs it.
-    pub(crate) fn return_path(&mut self, id: PeerId) {
-        let Some(&client) = self.loans.borrowed.get(&id) else {
+    pub(crate) fn release_proxy(&mut self, id: PeerId) {
+        let Some(&client) = self.proxies.restored.get(&id) else {
             return;
         };
         let peer = self.peers.get(&id);
         if peer.is_some_and(|peer| peer.transport.destination() == Some(client)) {
             return;
         }
-        self.loans.borrowed.remove(&id);
-        if let Some((lender, done)) = self.loans.course(client, Way::Done) {
-            self.carry(lender, &done, &[]);
+        self.proxies.restored.remove(&id);
+        if let Some((proxy, done)) = self.proxies.route(client, Direction::Done) {
+            self.carry(proxy, &done, &[]);
         }
     }
 
     /// What waits in the queue for clients on borrowed paths goes to the lenders.
-    pub(crate) fn wrap_borrowed(&mut self) {
-        if self.loans.lenders.is_empty() {
+    pub(crate) fn wrap_proxied(&mut self) {
+        if self.proxies.nodes.is_empty() {
             return;
         }
         let mut inside = [0; DATAGRAM_LEN_MAX];
         for at in 0..self.transmits.datagrams().len() {
             let datagram = self.transmits.datagrams()[at];
-            let way = if datagram.is_video {
-                Way::DownVideo
+            let direction = if datagram.is_video {
+                Direction::DownVideo
             } else {
-                Way::Down
+                Direction::Down
             };
-            let Some((lender, loan)) = self.loans.course(datagram.to, way) else {
+            let Some((proxy, proxy_header)) = self.proxies.route(datagram.to, direction) else {
                 continue;
             };
             let len = usize::from(datagram.len);
             inside[..len].copy_from_slice(self.transmits.bytes(&datagram));
-            self.carry(lender, &loan, &inside[..len]);
+            self.carry(proxy, &proxy_header, &inside[..len]);
         }
         self.transmits.retain(|to| to.kind.local().is_some());
     }
 
-    fn carry(&mut self, node: NodeId, loan: &OnLoan, datagram: &[u8]) {
+    fn carry(&mut self, node: NodeId, proxy_header: &ProxyHeader, datagram: &[u8]) {
         let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
-        self.router.carry(node, loan, datagram, &mut wire);
+        self.router.carry(node, proxy_header, datagram, &mut wire);
     }
 }

@@ -19,28 +19,28 @@ use crate::peer::sdp::Parsed;
 
 impl Engine {
     /// Goes on with another node's connection. One that cannot be waits for its client to resume.
-    pub(crate) fn go_on(
+    pub(crate) fn restore_peer(
         &mut self,
         now: Instant,
         id: PeerId,
         (role, negotiated_channels, quirks): (PeerRole, bool, Quirks),
-        lender: Option<NodeId>,
+        proxy: Option<NodeId>,
         mut from: Continuation<(Parsed, Parsed)>,
     ) {
         if self.peers.contains_key(&id) || self.peers.len() >= self.config.peers_max {
             tracing::warn!(peer = id.0, "there is no place for a connection to go on");
             return;
         }
-        if let Some(lender) = lender {
+        if let Some(proxy) = proxy {
             let own = from.passage.local();
-            let Some(kind) = own.and_then(|own| self.loans.borrowed_kind(lender, own)) else {
+            let Some(kind) = own.and_then(|own| self.proxies.proxied_kind(proxy, own)) else {
                 tracing::warn!(peer = id.0, "too many nodes lend paths");
                 return;
             };
             from.passage.kind = kind;
         }
         let parts = (&from.transport, &from.passage);
-        let peer = Peer::go_on(
+        let peer = Peer::restore(
             now,
             &self.config,
             (role, negotiated_channels),
@@ -61,8 +61,8 @@ impl Engine {
         }
         let client = from.passage.path();
         peer.add_address(id, client, &mut self.addresses);
-        if lender.is_some() {
-            self.loans.borrow(id, client);
+        if proxy.is_some() {
+            self.proxies.insert_restored(id, client);
         }
         let assigned = peer.negotiation.assigned();
         let assigned: Vec<_> = assigned
@@ -74,13 +74,13 @@ impl Engine {
             .collect();
         tracing::info!(
             peer = id.0,
-            is_lent = lender.is_some(),
+            is_proxied = proxy.is_some(),
             sent = from.passage.streams.len(),
             assigned = assigned.len(),
             "a connection goes on"
         );
         self.peers.insert(id, Box::new(peer));
-        self.router.go_on(now, id, from.passage.streams);
+        self.router.restore(now, id, from.passage.streams);
         for (track, stream, settings) in assigned {
             self.subscribe(now, id, track, stream, settings);
         }
@@ -90,25 +90,34 @@ impl Engine {
 
     /// The client of a connection that went on without its knowing has come: the plan is carried out
     /// with what is here, or given back to begin with if client and engine have other sections.
-    pub(crate) fn welcome(&mut self, now: Instant, id: PeerId, mut plan: Plan) -> Option<Plan> {
-        let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.is_unmissed) else {
+    pub(crate) fn resume_restored(
+        &mut self,
+        now: Instant,
+        id: PeerId,
+        mut plan: Plan,
+    ) -> Option<Plan> {
+        let Some(peer) = self
+            .peers
+            .get_mut(&id)
+            .filter(|peer| peer.is_awaiting_resume)
+        else {
             return Some(plan);
         };
         let Some(restore) = &mut plan.restore else {
             return Some(plan);
         };
         let descriptions = restore.descriptions.as_ref();
-        if !peer.negotiation.welcome(now, descriptions) {
+        if !peer.negotiation.resume_restored(now, descriptions) {
             tracing::info!(peer = id.0, "client and engine have other sections");
             restore.transport = peer.transport.export();
             self.close_peer(now, id);
             return Some(plan);
         }
-        peer.is_unmissed = false;
+        peer.is_awaiting_resume = false;
         peer.negotiation.set_quirks(plan.quirks);
         if !restore.channels.is_empty() || peer.opens_channels() {
             peer.transport
-                .revive_channels(&restore.channels, restore.sequence);
+                .restore_channels(&restore.channels, restore.sequence);
             peer.transport.resume_channels(now);
         }
         self.push_event(Event::Connected { peer: id });

@@ -3,5 +3,5 @@
 pub(crate) mod path;
 pub(crate) mod transport;
 
-pub use path::{JUMP, Passage, SENT_MAX, SentStream};
+pub use path::{JUMP, PathSnapshot, SENT_MAX, SentStream};
 pub use transport::TransportSnapshot;

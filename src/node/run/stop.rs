@@ -124,7 +124,10 @@ impl Node {
         while begun.elapsed() < LENT_WAIT_MAX {
             let mut lent = 0;
             for shard in self.shards.handles() {
-                lent += shard.inspect().await.map_or(0, |view| view.stats.lent);
+                lent += shard
+                    .inspect()
+                    .await
+                    .map_or(0, |view| view.stats.paths_proxied);
             }
             if lent == 0 {
                 return;

@@ -18,7 +18,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
 use bytes::Bytes;
 use flotilla_media::command::Continuation;
 use flotilla_media::path::Local;
-use flotilla_media::takeover::snapshot::Passage;
+use flotilla_media::takeover::snapshot::PathSnapshot;
 use flotilla_media::takeover::snapshot::TransportSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid};
@@ -51,7 +51,7 @@ enum Part {
     Transport(Box<TransportSnapshot>),
     Keepsake(Keepsake),
     /// Path and streams of a connection, as bytes; by which address of its node the client is heard.
-    Passage(Vec<u8>, IpAddr),
+    PathSnapshot(Vec<u8>, IpAddr),
     /// Its last offer and answer.
     Descriptions(Box<(String, String)>),
     /// A connection whose path is lent.
@@ -118,17 +118,27 @@ impl Vault {
     pub fn seal_passage(
         &self,
         sid: &ParticipantSid,
-        (passage, address): (&Passage, IpAddr),
+        (passage, address): (&PathSnapshot, IpAddr),
         wall_ms: u64,
     ) -> Bytes {
-        self.seal(sid, &Part::Passage(passage.to_bytes(), address), wall_ms)
+        self.seal(
+            sid,
+            &Part::PathSnapshot(passage.to_bytes(), address),
+            wall_ms,
+        )
     }
 
     /// Opens them; `None` as with [`Vault::open_transport`].
     #[must_use]
-    pub fn open_passage(&self, sid: &ParticipantSid, sealed: &[u8]) -> Option<(Passage, IpAddr)> {
+    pub fn open_passage(
+        &self,
+        sid: &ParticipantSid,
+        sealed: &[u8],
+    ) -> Option<(PathSnapshot, IpAddr)> {
         match self.open(sid, sealed)? {
-            Part::Passage(bytes, address) => Some((Passage::from_bytes(&bytes).ok()?, address)),
+            Part::PathSnapshot(bytes, address) => {
+                Some((PathSnapshot::from_bytes(&bytes).ok()?, address))
+            }
             _ => None,
         }
     }
@@ -175,7 +185,9 @@ impl Vault {
         match self.open(sid, sealed)? {
             Part::Lent(part) => Some(Continuation {
                 transport: part.transport,
-                passage: Passage::from_bytes(&part.passage).ok()?.heard_by(part.own),
+                passage: PathSnapshot::from_bytes(&part.passage)
+                    .ok()?
+                    .heard_by(part.own),
                 descriptions: part.descriptions,
             }),
             _ => None,

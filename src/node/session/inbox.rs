@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_media::backlog::Share;
-use flotilla_media::takeover::snapshot::Passage;
+use flotilla_media::takeover::snapshot::PathSnapshot;
 use flotilla_media::takeover::snapshot::TransportSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, TrackSid};
@@ -33,7 +33,7 @@ pub struct Standing {
     /// Keys and indices.
     pub transport: Box<TransportSnapshot>,
     /// Path and streams, where the node's address moves.
-    pub passage: Option<Box<Passage>>,
+    pub passage: Option<Box<PathSnapshot>>,
     /// Offer and answer, there, when they are new.
     pub descriptions: Option<Box<(String, String)>>,
 }

@@ -360,18 +360,20 @@ pub(super) fn go_on_orders(
 ) -> Vec<Command> {
     let client = &participant.client;
     let single = client.single_peer_connection;
-    let going_on = connections.into_iter().map(|(target, from)| Command::GoOn {
-        peer: key.peer(target),
-        role: match target {
-            _ if single => PeerRole::Single,
-            Target::Publisher => PeerRole::Publisher,
-            Target::Subscriber => PeerRole::Subscriber,
-        },
-        negotiated_channels: single && client.protocol >= FIXED_CHANNELS_SINCE,
-        quirks: quirks(client, ""),
-        lender,
-        from: Box::new(from.parse()),
-    });
+    let going_on = connections
+        .into_iter()
+        .map(|(target, from)| Command::RestorePeer {
+            peer: key.peer(target),
+            role: match target {
+                _ if single => PeerRole::Single,
+                Target::Publisher => PeerRole::Publisher,
+                Target::Subscriber => PeerRole::Subscriber,
+            },
+            negotiated_channels: single && client.protocol >= FIXED_CHANNELS_SINCE,
+            quirks: quirks(client, ""),
+            proxy: lender,
+            from: Box::new(from.parse()),
+        });
     let published = participant.tracks.values().map(|track| Command::Publish {
         peer: key.peer(Target::Publisher),
         track: Box::new((**track).clone()),

@@ -23,7 +23,7 @@ const GAUGES: &[Definition<usize>] = &[
     (
         "flotilla_media_proxied_paths",
         "Client paths that this node proxies for a new home",
-        |stats| stats.lent,
+        |stats| stats.paths_proxied,
     ),
     (
         "flotilla_media_tracks",

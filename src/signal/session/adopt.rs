@@ -428,10 +428,10 @@ impl Live {
     }
 
     /// The client has told late which data channels it has.
-    pub(super) fn revive_channels(&self, core: &mut Core, state: &proto::SyncState) {
+    pub(super) fn restore_channels(&self, core: &mut Core, state: &proto::SyncState) {
         let channels = channels(state);
         if !channels.is_empty() {
-            core.media(media::Command::ReviveChannels {
+            core.media(media::Command::RestoreChannels {
                 channels,
                 sequence: self.channels.acknowledged(),
             });

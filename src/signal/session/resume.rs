@@ -156,7 +156,7 @@ impl Live {
             self.offers.release();
             self.send_offer_if_due(core);
         } else if std::mem::take(&mut self.lacks_channels) {
-            self.revive_channels(core, state);
+            self.restore_channels(core, state);
         }
         Flow::Stay
     }

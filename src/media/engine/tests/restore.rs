@@ -3,11 +3,11 @@
 
 use super::takeover::{Call, Kinds};
 use super::*;
-use crate::takeover::snapshot::{JUMP, Passage, SENT_MAX};
+use crate::takeover::snapshot::{JUMP, PathSnapshot, SENT_MAX};
 
 impl Call {
     /// An engine dies, another takes its address and goes on from the last checkpoints.
-    fn go_on(&mut self, from: usize, to: usize) {
+    fn move_floating_ip(&mut self, from: usize, to: usize) {
         let continuations = [self.alice, self.bob].map(|client| {
             let continuation = self.world.continuation(client);
             (client, continuation.expect("checkpoints say all"))
@@ -22,12 +22,12 @@ impl Call {
             } else {
                 self.kinds.subscriber()
             };
-            let order = Command::GoOn {
+            let order = Command::RestorePeer {
                 quirks: Default::default(),
                 peer: PeerId(client as u64),
                 role,
                 negotiated_channels: false,
-                lender: None,
+                proxy: None,
                 from: Box::new(continuation.parse()),
             };
             self.world.command(to, order);
@@ -60,7 +60,7 @@ impl Call {
     }
 }
 
-fn a_call_goes_on(kinds: Kinds) {
+fn a_call_is_restored(kinds: Kinds) {
     let mut call = Call::within(kinds, World::moving(3));
     call.play(0..100);
     let mut played = call.world.now;
@@ -73,7 +73,7 @@ fn a_call_goes_on(kinds: Kinds) {
         let clock = call.newest_sound();
         call.world.clients[call.bob].rtp.clear();
         let asked = call.world.clients[call.alice].rtcp.len();
-        call.go_on(from, to);
+        call.move_floating_ip(from, to);
         call.world.run(Duration::from_millis(30));
         let wanted = super::takeover::key_frame_requests(&call.world, call.alice, asked);
         assert!(!wanted.is_empty(), "key frames are asked for at once");
@@ -130,13 +130,13 @@ fn a_call_goes_on(kinds: Kinds) {
 }
 
 #[test]
-fn a_v1_call_goes_on_at_another_engine() {
-    a_call_goes_on(Kinds::V1);
+fn a_v1_call_is_restored_on_a_floating_ip() {
+    a_call_is_restored(Kinds::V1);
 }
 
 #[test]
-fn a_v0_call_goes_on_at_another_engine() {
-    a_call_goes_on(Kinds::V0);
+fn a_v0_call_is_restored_on_a_floating_ip() {
+    a_call_is_restored(Kinds::V0);
 }
 
 /// However much is sent, no more than [`SENT_MAX`] packets go out that the last checkpoint does not tell.
@@ -145,7 +145,7 @@ fn nothing_is_sent_beyond_what_a_checkpoint_allows() {
     let mut call = Call::within(Kinds::V1, World::moving(1));
     call.play(0..60);
     let bob = PeerId(call.bob as u64);
-    let passage = |call: &Call| -> Passage {
+    let passage = |call: &Call| -> PathSnapshot {
         call.world
             .continuation(call.bob)
             .expect("a checkpoint")

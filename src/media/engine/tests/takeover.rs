@@ -434,7 +434,7 @@ fn channels_that_a_client_tells_late_go_on() {
     call.world.clients[call.alice].data(at, |sctp| sctp.send(at, RELIABLE, b"\x07early"));
     call.world.run(MOMENT);
     assert!(call.arrived(call.alice, 1, 7).is_empty());
-    let told = Command::ReviveChannels {
+    let told = Command::RestoreChannels {
         peer: peer(call.alice),
         channels: call.channels(call.alice),
         sequence: 0,

@@ -25,7 +25,7 @@ use crate::peer::ice::{self, Credentials};
 use crate::peer::sctp;
 use crate::peer::sdp::{self, Description};
 use crate::peer::srtp::{Profile, SrtpReceiver, SrtpSender, server_ends};
-use crate::takeover::snapshot::Passage;
+use crate::takeover::snapshot::PathSnapshot;
 use crate::takeover::snapshot::TransportSnapshot;
 
 /// In the order of Chromium.
@@ -229,7 +229,7 @@ impl World {
             .filter_map(|(.., descriptions)| descriptions.clone())
             .next()?;
         // As the shell carries it.
-        let passage = Passage::from_bytes(&passage.as_ref()?.to_bytes()).expect("our own");
+        let passage = PathSnapshot::from_bytes(&passage.as_ref()?.to_bytes()).expect("our own");
         Some(Continuation {
             transport: (**snapshot).clone(),
             passage: passage

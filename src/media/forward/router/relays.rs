@@ -17,10 +17,10 @@ use crate::receive::nack::Origin;
 use crate::receive::report::SenderClock;
 use crate::receive::stream::{Arrival, Numbering};
 use crate::relay::keys;
-use crate::relay::loan::HEAD_LEN;
 use crate::relay::message::{
     self, IN_HASTE, Media, Message, Sequences, Status, TrackRef, Want, write_media, write_pong,
 };
+use crate::relay::proxy::HEAD_LEN;
 use crate::relay::transit;
 use crate::rtp::sequence::extend_32;
 use crate::stats::TrackSource;
@@ -66,9 +66,9 @@ impl Router {
                 link.pong(now, number);
                 Ok(())
             }
-            Message::OnLoan(loan, datagram) => {
+            Message::Proxied(proxy_header, datagram) => {
                 let start = keys::HEAD_LEN + HEAD_LEN;
-                self.on_loan = Some((node, loan, start..start + datagram.len()));
+                self.proxied = Some((node, proxy_header, start..start + datagram.len()));
                 Ok(())
             }
         }

@@ -378,7 +378,7 @@ proptest! {
 }
 
 #[test]
-fn an_agent_goes_on_where_another_was() {
+fn an_agent_is_restored_from_a_path_snapshot() {
     let mut rng = ChaCha8Rng::seed_from_u64(3);
     let now = crate::test_epoch();
     let timeouts = IceTimeouts::default();
@@ -395,7 +395,7 @@ fn an_agent_goes_on_where_another_was() {
     assert_eq!((passage.client, passage.local()), (client, Some(1)));
 
     // At the other node the address has another number.
-    let mut after = IceAgent::go_on(now, timeouts, &passage.heard_by(3));
+    let mut after = IceAgent::restore(now, timeouts, &passage.heard_by(3));
     let heard = Path::new(client, PathKind::Udp(3));
     assert_eq!(after.remote(), Some(heard));
     assert!(after.knows(heard) && !after.knows(client.into()));

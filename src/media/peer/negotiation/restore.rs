@@ -77,7 +77,7 @@ impl Negotiation {
     ///
     /// # Errors
     /// Why the descriptions cannot be used.
-    pub fn go_on(
+    pub fn restore_with_ssrcs(
         now: Instant,
         role: PeerRole,
         limits: Limits,
@@ -114,10 +114,14 @@ impl Negotiation {
         Ok(this)
     }
 
-    /// The client of a connection that [`Self::go_on`] went on with is back, with these descriptions
+    /// The client of a connection that [`Self::restore_with_ssrcs`] went on with is back, with these descriptions
     /// (none: not told). Says whether it has the same sections.
     #[must_use]
-    pub fn welcome(&mut self, now: Instant, descriptions: Option<&(Parsed, Parsed)>) -> bool {
+    pub fn resume_restored(
+        &mut self,
+        now: Instant,
+        descriptions: Option<&(Parsed, Parsed)>,
+    ) -> bool {
         let has_same = descriptions.is_none_or(|(offer, _)| {
             offer.description().is_ok_and(|offer| {
                 let theirs = offer.sections.iter().map(|section| &section.mid);

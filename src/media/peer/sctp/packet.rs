@@ -55,8 +55,8 @@ pub(super) fn sanitize(packet: Bytes) -> Result<Option<Bytes>, Discard> {
             _ => {}
         }
         // The highest bit of an unknown type says whether to go on behind it.
-        let goes_on = known || kind & 0x80 != 0 || matches!(kind, HEARTBEAT_ACK | ERROR);
-        if !goes_on {
+        let is_restored = known || kind & 0x80 != 0 || matches!(kind, HEARTBEAT_ACK | ERROR);
+        if !is_restored {
             break;
         }
         at = end;

@@ -379,7 +379,7 @@ fn a_message_is_acknowledged_once_it_is_safe() {
     net.run(|net| net.client.connected);
     net.client.open(net.now, 2, Channel::Reliable);
     net.settle();
-    let acknowledged = |net: &Net| net.server.standing().map(|standing| standing.acknowledged);
+    let acknowledged = |net: &Net| net.server.state().map(|state| state.acknowledged);
     let before = acknowledged(&net);
 
     net.client.send(net.now, 2, b"one");

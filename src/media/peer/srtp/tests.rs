@@ -241,7 +241,7 @@ fn a_stream_goes_on_at_another_sender_beyond_what_may_have_been_sent() {
             // Another sender that knows of nothing after the checkpoint.
             let (mut next, _) = pair(profile);
             next.forbid(&[7, 42]);
-            next.go_on(42, told + JUMP);
+            next.restore(42, told + JUMP);
             sequence = ((told + JUMP) as u16).wrapping_add(1);
             sender = next;
         }

@@ -36,7 +36,7 @@ pub const SENT_MAX: u32 = 1 << 12;
 
 /// See the module's documentation.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Passage {
+pub struct PathSnapshot {
     /// Our user fragments and passwords, newest first.
     pub(crate) credentials: Vec<(String, String)>,
     /// The client's user fragment.
@@ -75,8 +75,8 @@ pub struct SentStream {
     pub settings: Settings,
 }
 
-impl Passage {
-    /// Reads what [`Passage::to_bytes`] gave.
+impl PathSnapshot {
+    /// Reads what [`PathSnapshot::to_bytes`] gave.
     ///
     /// # Errors
     /// [`Discard::TooLarge`], [`Discard::Malformed`].
@@ -142,7 +142,7 @@ impl Passage {
     }
 }
 
-impl std::fmt::Debug for Passage {
+impl std::fmt::Debug for PathSnapshot {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_struct("Passage")
@@ -158,8 +158,8 @@ mod tests {
 
     use super::*;
 
-    fn passage() -> Passage {
-        Passage {
+    fn passage() -> PathSnapshot {
+        PathSnapshot {
             credentials: vec![("us".into(), "secret".into())],
             client_ufrag: Some("them".into()),
             client: SocketAddr::from(([192, 0, 2, 7], 300)),
@@ -200,7 +200,7 @@ mod tests {
         expected.extend(quality);
         expected.push(0);
         assert_eq!(passage().to_bytes(), expected);
-        let read = Passage::from_bytes(&expected).expect("reads");
+        let read = PathSnapshot::from_bytes(&expected).expect("reads");
         assert_eq!(read, passage());
         assert_eq!(read.heard_by(3).local(), Some(3));
         let text = format!("{:?}", passage());
@@ -211,7 +211,7 @@ mod tests {
     fn what_cannot_be_is_refused() {
         let good = passage().to_bytes();
         for len in 0..good.len() {
-            let cut = Passage::from_bytes(&good[..len]);
+            let cut = PathSnapshot::from_bytes(&good[..len]);
             assert_eq!(cut, Err(Discard::Malformed), "{len}");
         }
         let mut nobody = passage();
@@ -223,9 +223,9 @@ mod tests {
             nobody.to_bytes(),
             used_up.to_bytes(),
         ] {
-            assert_eq!(Passage::from_bytes(&bytes), Err(Discard::Malformed));
+            assert_eq!(PathSnapshot::from_bytes(&bytes), Err(Discard::Malformed));
         }
         let huge = vec![VERSION; BYTES_MAX + 1];
-        assert_eq!(Passage::from_bytes(&huge), Err(Discard::TooLarge));
+        assert_eq!(PathSnapshot::from_bytes(&huge), Err(Discard::TooLarge));
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::discard::Discard;
 use crate::peer::dtls::{DtlsSnapshot, Fingerprint};
-use crate::peer::sctp::Standing;
+use crate::peer::sctp::AssociationState;
 
 /// Most SSRCs of each kind that a snapshot names; the transport forgets or refuses more as well.
 pub(crate) const STREAMS_MAX: usize = 1024;
@@ -42,11 +42,13 @@ pub(crate) struct Fields {
     /// The data channels' association. Last, since former releases do not write it and do not read
     /// so far.
     #[serde(deserialize_with = "none_if_absent")]
-    pub(crate) sctp: Option<Standing>,
+    pub(crate) sctp: Option<AssociationState>,
 }
 
 /// What former releases wrote ends before this field.
-fn none_if_absent<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Standing>, D::Error> {
+fn none_if_absent<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<AssociationState>, D::Error> {
     Ok(Option::deserialize(from).unwrap_or_default())
 }
 
@@ -66,7 +68,7 @@ impl TryFrom<Fields> for TransportSnapshot {
         ];
         let sane = lens.iter().all(|len| *len <= STREAMS_MAX)
             && u64::from(fields.rtcp_sent) <= RTCP_INDEX_MAX
-            && fields.sctp.as_ref().is_none_or(Standing::is_sane)
+            && fields.sctp.as_ref().is_none_or(AssociationState::is_sane)
             && fields
                 .received
                 .iter()

@@ -192,7 +192,7 @@ fn channels_that_are_told_after_the_peers_go_on_once() {
     world.seats[next].take_media();
     world.ask(next, Asked::SyncState(sync_state(&[])));
     let media = world.seats[next].take_media();
-    let [media::Command::ReviveChannels { channels, .. }] = &media[..] else {
+    let [media::Command::RestoreChannels { channels, .. }] = &media[..] else {
         panic!("unexpected: {media:?}");
     };
     assert_eq!(channels.len(), 2);

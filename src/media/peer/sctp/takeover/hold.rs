@@ -1,7 +1,7 @@
 //! Acknowledgements that wait until what they acknowledge is somewhere else as well.
 //!
 //! A client keeps what was not acknowledged and sends it again, also to the node that goes on with its association
-//! (`continuation`). What was acknowledged lives on the server's side alone, and dies with this process if nobody
+//! (`takeover::restore`). What was acknowledged lives on the server's side alone, and dies with this process if nobody
 //! else has it yet. So messages are numbered as they are given out, whoever takes them says when they are safe,
 //! and packets with a SACK wait for those that came before them. Owned by `Sctp`.
 //!

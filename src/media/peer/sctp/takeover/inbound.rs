@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::refill::{Refill, number_of};
-use super::search::{Held, Search};
+use super::search::{BufferedChunk, Search};
 use crate::peer::sctp::wire::{self, Chunk, Data, Packet, is_before};
 
 /// TSN that the library expects first.
@@ -40,11 +40,11 @@ enum Base {
 }
 
 /// The client's direction.
-pub(super) struct Inward {
+pub(super) struct Inbound {
     base: Base,
     /// Stream of the reliable messages, and the number up to which they have been passed on.
     reliable: Option<(u16, u32)>,
-    held: Held,
+    held: BufferedChunk,
     /// What the library takes for 0, on each ordered stream.
     streams: Vec<(u16, u16)>,
     /// All TSNs before it have come, once settled.
@@ -62,14 +62,14 @@ pub(super) struct Inward {
     torn: u64,
 }
 
-impl Inward {
+impl Inbound {
     /// `floor`: the highest TSN that was surely acknowledged. `reliable`: the stream of the reliable
     /// messages, and the number up to which they have been passed on.
     pub(super) fn new(floor: u32, reliable: Option<(u16, u32)>) -> Self {
         Self {
             base: Base::Sought(Search::new(floor)),
             reliable,
-            held: Held::default(),
+            held: BufferedChunk::default(),
             streams: Vec::new(),
             next: 0,
             held_since: None,

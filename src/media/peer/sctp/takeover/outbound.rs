@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use super::tracker::Standing;
+use super::tracker::AssociationState;
 use crate::peer::sctp::wire::{self, Chunk, Data, Packet};
 
 /// How far TSNs go on beyond the checkpoint: farther than a node sends between two checkpoints, and
@@ -13,7 +13,7 @@ const TSN_SKIP: u32 = 1 << 16;
 const SSN_SKIP: u16 = 1 << 14;
 
 /// Our direction.
-pub(super) struct Outward {
+pub(super) struct Outbound {
     /// Our first TSN.
     start: u32,
     /// Skips of earlier nodes that the client may have missed.
@@ -25,27 +25,31 @@ pub(super) struct Outward {
     request: u32,
 }
 
-impl Outward {
+impl Outbound {
     /// `initial`: the library's first TSN, and the number of its first request.
-    pub(super) fn new(standing: &Standing, ids: impl Iterator<Item = u16>, initial: u32) -> Self {
-        let start = standing.sent.wrapping_add(TSN_SKIP);
+    pub(super) fn new(
+        state: &AssociationState,
+        ids: impl Iterator<Item = u16>,
+        initial: u32,
+    ) -> Self {
+        let start = state.sent.wrapping_add(TSN_SKIP);
         Self {
             start,
-            pending_skips: standing.pending_skips(),
+            pending_skips: state.pending_skips(),
             tsn: start.wrapping_sub(initial),
             streams: ids
-                .map(|id| (id, standing.next_ssn(id).wrapping_add(SSN_SKIP)))
+                .map(|id| (id, state.next_ssn(id).wrapping_add(SSN_SKIP)))
                 .collect(),
-            request: standing.next_request.wrapping_sub(initial),
+            request: state.next_request.wrapping_sub(initial),
         }
     }
 
     /// Marks in a ledger what is skipped.
-    pub(super) fn skip(&self, standing: &mut Standing) {
-        standing.sent = self.skipped_to(0);
-        standing.add_pending_skip();
+    pub(super) fn skip(&self, state: &mut AssociationState) {
+        state.sent = self.skipped_to(0);
+        state.add_pending_skip();
         for (id, first) in &self.streams {
-            standing.skip_ssn(*id, *first);
+            state.skip_ssn(*id, *first);
         }
     }
 

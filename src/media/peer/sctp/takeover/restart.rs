@@ -12,7 +12,9 @@ use rtc_sctp::{AssociationHandle, ClientConfig};
 
 use super::tracker::NO_STREAM;
 use crate::command::Channel;
-use crate::peer::sctp::{CHANNELS, Former, PEER, Sctp, Session, contain, transport_config};
+use crate::peer::sctp::{
+    CHANNELS, PEER, PreviousAssociation, Sctp, Session, contain, transport_config,
+};
 
 /// First repetition; the time doubles with each.
 const REPEAT_MIN: Duration = Duration::from_millis(150);
@@ -20,7 +22,7 @@ const REPEAT_MIN: Duration = Duration::from_millis(150);
 const REPEAT_MAX: Duration = Duration::from_secs(1);
 
 /// An association to begin, or being begun.
-pub(crate) struct Revival {
+pub(crate) struct AssociationRestart {
     /// Stream of each channel that is open at the client.
     streams: [Option<u16>; CHANNELS.len()],
     /// The association, once there is one.
@@ -30,7 +32,7 @@ pub(crate) struct Revival {
     repeat: Option<(Instant, Duration)>,
 }
 
-impl Revival {
+impl AssociationRestart {
     pub(crate) fn new(channels: &[(Channel, u16)]) -> Self {
         let mut streams = [None; CHANNELS.len()];
         for (channel, id) in channels {
@@ -92,33 +94,37 @@ impl Revival {
 impl Sctp {
     /// The client has these channels open on an association that is not known here, but for where it
     /// stood at the former node.
-    pub(crate) fn revive(&mut self, channels: &[(Channel, u16)], former: Option<Former>) {
-        self.revival = Some(Revival::new(channels));
-        self.resumable = former.filter(|former| former.standing.can_continue());
+    pub(crate) fn restore_channels(
+        &mut self,
+        channels: &[(Channel, u16)],
+        former: Option<PreviousAssociation>,
+    ) {
+        self.restart = Some(AssociationRestart::new(channels));
+        self.resumable = former.filter(|former| former.state.is_restorable());
     }
 
     /// Packets reach the client from now on: goes on with the association that waits for this, or
     /// begins it anew.
     pub(crate) fn begin(&mut self, now: Instant) {
-        let Some(revival) = &self.revival else {
+        let Some(restart) = &self.restart else {
             return;
         };
-        if revival.handle.is_some() || self.current.is_some() || self.continuation.is_some() {
+        if restart.handle.is_some() || self.current.is_some() || self.restored.is_some() {
             return;
         }
-        let channels = revival.channels();
+        let channels = restart.channels();
         let former = self.resumable.take().filter(|_| !channels.is_empty());
         if let Some(former) = former
             && self.resume(now, former, &channels)
         {
             return;
         }
-        self.begin_anew(now);
+        self.restart_association(now);
     }
 
     /// The client has an association and is to begin it anew.
-    pub(crate) fn begin_anew(&mut self, now: Instant) {
-        let Some(revival) = &mut self.revival else {
+    pub(crate) fn restart_association(&mut self, now: Instant) {
+        let Some(restart) = &mut self.restart else {
             return;
         };
         let (endpoint, limits) = (&mut self.endpoint, &self.limits);
@@ -126,10 +132,10 @@ impl Sctp {
             endpoint.connect(now, ClientConfig::new(transport_config(limits)), PEER)
         });
         let Ok(Ok((handle, association))) = begun else {
-            self.revival = None;
+            self.restart = None;
             return;
         };
-        revival.handle = Some(handle);
+        restart.handle = Some(handle);
         self.pending.push_back(Session {
             handle,
             association: Box::new(association),
@@ -139,8 +145,8 @@ impl Sctp {
     }
 
     pub(crate) fn repeat_handshake(&mut self, now: Instant) {
-        if let Some(revival) = &mut self.revival {
-            self.transmits.extend(revival.take_due(now).iter().cloned());
+        if let Some(restart) = &mut self.restart {
+            self.transmits.extend(restart.take_due(now).iter().cloned());
         }
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! The library cannot be given the state of an association. It is led through a handshake with a
 //! client that does not exist, and from then on every packet is translated between its numbers and
-//! those of the real client (`outward`, `inward`). The client is told to skip our numbers that the
+//! those of the real client (`outbound`, `inbound`). The client is told to skip our numbers that the
 //! former node may have used (FORWARD TSN, RFC 3758); when it has, the association is ours. If any of
-//! it fails, the association is begun anew (`revival`).
+//! it fails, the association is begun anew (`restart`).
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
-use super::inbound::{FIRST, Inward};
-use super::outbound::Outward;
-use super::restart::Revival;
-use super::tracker::Standing;
+use super::inbound::{FIRST, Inbound};
+use super::outbound::Outbound;
+use super::restart::AssociationRestart;
+use super::tracker::AssociationState;
 use crate::command::Channel;
 use crate::discard::Discard;
 use crate::peer::sctp::packet::has_checksum;
@@ -41,9 +41,9 @@ const PARAMETERS: [u8; 16] = [
 
 /// What follows from a packet or from time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum Outcome {
     /// Nothing but what is in the queues.
-    GoOn,
+    Continue,
     /// The client has accepted us: the association can be used.
     Accepted,
     /// It does not work: begin anew.
@@ -52,9 +52,9 @@ pub(crate) enum Verdict {
 
 /// What is known of an association that another node began.
 #[derive(Clone, Debug)]
-pub(crate) struct Former {
+pub(crate) struct PreviousAssociation {
     /// Where it stood at the last checkpoint.
-    pub(crate) standing: Standing,
+    pub(crate) state: AssociationState,
     /// Number of the client's reliable messages up to which all nodes have them.
     pub(crate) sequence: u32,
 }
@@ -67,7 +67,7 @@ struct Trial {
 }
 
 /// An association that goes on here.
-pub(crate) struct Continuation {
+pub(crate) struct RestoredAssociation {
     channels: Vec<(Channel, u16)>,
     handle: AssociationHandle,
     /// Tag of packets to the library.
@@ -76,26 +76,26 @@ pub(crate) struct Continuation {
     our_tag: u32,
     client_tag: u32,
     trial: Option<Trial>,
-    outward: Outward,
-    inward: Inward,
+    outbound: Outbound,
+    inbound: Inbound,
     /// For the library.
     inbox: VecDeque<Bytes>,
     /// For the client.
     outbox: VecDeque<Bytes>,
 }
 
-impl Continuation {
+impl RestoredAssociation {
     /// Begins; the skip is in the outbox. The second part is where the association stands then.
     /// `None` if the library does not play along.
     pub(crate) fn begin(
         now: Instant,
-        former: Former,
+        former: PreviousAssociation,
         channels: &[(Channel, u16)],
         endpoint: &mut Endpoint,
         config: TransportConfig,
-    ) -> Option<(Self, Standing)> {
-        let Former {
-            mut standing,
+    ) -> Option<(Self, AssociationState)> {
+        let PreviousAssociation {
+            mut state,
             sequence,
         } = former;
         let (handle, association) = endpoint
@@ -105,9 +105,9 @@ impl Continuation {
             handle,
             association: Box::new(association),
         };
-        let (library_tag, initial) = establish(now, &standing, endpoint, &mut session)?;
+        let (library_tag, initial) = establish(now, &state, endpoint, &mut session)?;
         let ids = channels.iter().map(|(_, id)| *id);
-        let outward = Outward::new(&standing, ids, initial);
+        let outbound = Outbound::new(&state, ids, initial);
         let mut reliable = channels.iter();
         let reliable = reliable
             .find(|(channel, _)| *channel == Channel::Reliable)
@@ -116,21 +116,21 @@ impl Continuation {
             channels: channels.to_vec(),
             handle,
             library_tag,
-            our_tag: standing.our_tag,
-            client_tag: standing.client_tag,
+            our_tag: state.our_tag,
+            client_tag: state.client_tag,
             trial: Some(Trial {
                 session,
                 repeat: Some((now + REPEAT_MIN, REPEAT_MIN)),
                 until: now + ANSWER_MAX,
             }),
-            outward,
-            inward: Inward::new(standing.acknowledged, reliable),
+            outbound,
+            inbound: Inbound::new(state.acknowledged, reliable),
             inbox: VecDeque::with_capacity(CHANNELS.len()),
             outbox: VecDeque::with_capacity(1),
         };
-        this.outward.skip(&mut standing);
+        this.outbound.skip(&mut state);
         this.push_skip();
-        Some((this, standing))
+        Some((this, state))
     }
 
     pub(crate) const fn handle(&self) -> AssociationHandle {
@@ -148,7 +148,7 @@ impl Continuation {
 
     /// Messages of which the former node had the beginning.
     pub(crate) const fn torn(&self) -> u64 {
-        self.inward.torn()
+        self.inbound.torn()
     }
 
     /// Whether a packet of the client belongs to this association.
@@ -169,44 +169,44 @@ impl Continuation {
     }
 
     /// Takes a packet of the client, whose checksum has been looked at.
-    pub(crate) fn receive(&mut self, now: Instant, packet: &Bytes) -> Verdict {
-        let mut verdict = Verdict::GoOn;
+    pub(crate) fn receive(&mut self, now: Instant, packet: &Bytes) -> Outcome {
+        let mut outcome = Outcome::Continue;
         let mut out = Packet::like(packet, self.library_tag);
         for chunk in wire::chunks(packet) {
             match chunk.kind {
-                wire::DATA => self.inward.take_data(now, &chunk, &mut out),
-                wire::FORWARD_TSN => self.inward.take_forward(now, &chunk, &mut out),
+                wire::DATA => self.inbound.take_data(now, &chunk, &mut out),
+                wire::FORWARD_TSN => self.inbound.take_forward(now, &chunk, &mut out),
                 wire::SACK => {
                     let Some(cumulative) = chunk.u32(4) else {
                         continue;
                     };
-                    match (self.outward.compare_to_skip(cumulative), &self.trial) {
+                    match (self.outbound.compare_to_skip(cumulative), &self.trial) {
                         (Ordering::Less, _) => continue,
-                        (Ordering::Equal, Some(_)) => verdict = Verdict::Accepted,
+                        (Ordering::Equal, Some(_)) => outcome = Outcome::Accepted,
                         // Another node got farther than the checkpoint tells.
                         (Ordering::Greater, Some(_)) => {
-                            return Verdict::Restart("the client is ahead of the checkpoint");
+                            return Outcome::Restart("the client is ahead of the checkpoint");
                         }
                         (_, None) => {}
                     }
                     let bytes = out.copy(chunk.bytes);
-                    add_to_sack(bytes, self.outward.offset().wrapping_neg());
+                    add_to_sack(bytes, self.outbound.offset().wrapping_neg());
                 }
                 wire::ABORT if self.trial.is_some() => {
-                    return Verdict::Restart("the client ended the association");
+                    return Outcome::Restart("the client ended the association");
                 }
                 wire::SHUTDOWN => {
                     let bytes = out.copy(chunk.bytes);
-                    wire::add_u32(bytes, 4, self.outward.offset().wrapping_neg());
+                    wire::add_u32(bytes, 4, self.outbound.offset().wrapping_neg());
                 }
                 wire::RE_CONFIG => {
-                    let Some(offset) = self.inward.offset() else {
+                    let Some(offset) = self.inbound.offset() else {
                         continue;
                     };
-                    let requests = self.outward.request_offset().wrapping_neg();
-                    let inward = &mut self.inward;
+                    let requests = self.outbound.request_offset().wrapping_neg();
+                    let inbound = &mut self.inbound;
                     let ids = translate_reset(out.copy(chunk.bytes), 0, requests, offset);
-                    ids.iter().for_each(|ids| inward.reset(ids));
+                    ids.iter().for_each(|ids| inbound.reset(ids));
                 }
                 // The former node took it, and its answer was lost.
                 wire::COOKIE_ECHO => {
@@ -222,12 +222,12 @@ impl Continuation {
             }
         }
         // What was held comes before what it made room for.
-        self.inward.take_held(self.library_tag, &mut self.inbox);
+        self.inbound.take_held(self.library_tag, &mut self.inbox);
         if self.inbox.len() < INBOX_MAX {
             self.inbox.extend(out.seal());
         }
         self.acknowledge();
-        verdict
+        outcome
     }
 
     /// A packet of the library as the client gets it.
@@ -235,10 +235,10 @@ impl Continuation {
         let mut out = Packet::like(packet, self.client_tag);
         for chunk in wire::chunks(packet) {
             match chunk.kind {
-                wire::DATA => self.outward.write_data(&chunk, &mut out),
-                wire::FORWARD_TSN => self.outward.write_forward(&chunk, &mut out),
+                wire::DATA => self.outbound.write_data(&chunk, &mut out),
+                wire::FORWARD_TSN => self.outbound.write_forward(&chunk, &mut out),
                 wire::SACK => {
-                    let (Some(offset), Some(cumulative)) = (self.inward.offset(), chunk.u32(4))
+                    let (Some(offset), Some(cumulative)) = (self.inbound.offset(), chunk.u32(4))
                     else {
                         continue;
                     };
@@ -246,25 +246,25 @@ impl Continuation {
                     add_to_sack(out.copy(chunk.bytes), offset);
                     let has_gaps = chunk.u16(12).is_some_and(|gaps| gaps > 0);
                     let cumulative = cumulative.wrapping_add(offset);
-                    self.inward.note_sack(now, cumulative, has_gaps);
+                    self.inbound.note_sack(now, cumulative, has_gaps);
                 }
                 wire::SHUTDOWN => {
-                    let offset = self.inward.offset().unwrap_or_default().wrapping_neg();
+                    let offset = self.inbound.offset().unwrap_or_default().wrapping_neg();
                     wire::add_u32(out.copy(chunk.bytes), 4, offset);
                 }
                 wire::RE_CONFIG => {
-                    let requests = self.outward.request_offset();
-                    let tsn = self.outward.offset();
+                    let requests = self.outbound.request_offset();
+                    let tsn = self.outbound.offset();
                     let bytes = out.copy(chunk.bytes);
                     let ids = translate_reset(bytes, requests, 0, tsn);
-                    ids.iter().for_each(|ids| self.outward.reset(ids));
+                    ids.iter().for_each(|ids| self.outbound.reset(ids));
                 }
                 _ => {
                     out.copy(chunk.bytes);
                 }
             }
         }
-        self.inward.take_held(self.library_tag, &mut self.inbox);
+        self.inbound.take_held(self.library_tag, &mut self.inbox);
         out.seal()
     }
 
@@ -274,37 +274,37 @@ impl Continuation {
                 let repeat = trial.repeat.map(|(at, _)| at);
                 Some(repeat.map_or(trial.until, |at| at.min(trial.until)))
             }
-            None => self.inward.deadline(),
+            None => self.inbound.deadline(),
         }
     }
 
-    pub(crate) fn handle_timeout(&mut self, now: Instant) -> Verdict {
+    pub(crate) fn handle_timeout(&mut self, now: Instant) -> Outcome {
         let Some(trial) = &mut self.trial else {
-            let outcome = self.inward.handle_timeout(now);
-            self.inward.take_held(self.library_tag, &mut self.inbox);
+            let outcome = self.inbound.handle_timeout(now);
+            self.inbound.take_held(self.library_tag, &mut self.inbox);
             self.acknowledge();
-            return outcome.map_or_else(Verdict::Restart, |()| Verdict::GoOn);
+            return outcome.map_or_else(Outcome::Restart, |()| Outcome::Continue);
         };
         if now >= trial.until {
-            return Verdict::Restart("the client does not answer");
+            return Outcome::Restart("the client does not answer");
         }
         if let Some((_, after)) = trial.repeat.take_if(|(at, _)| *at <= now) {
             let after = after * 2;
             trial.repeat = Some((now + after, after));
             self.push_skip();
         }
-        Verdict::GoOn
+        Outcome::Continue
     }
 
     fn push_skip(&mut self) {
         let mut packet = Packet::new(self.client_tag);
-        self.outward.write_skip(&mut packet);
+        self.outbound.write_skip(&mut packet);
         self.outbox.extend(packet.seal());
     }
 
     /// Acknowledges what the library does not know of.
     fn acknowledge(&mut self) {
-        if let Some(sack) = self.inward.take_acknowledgement() {
+        if let Some(sack) = self.inbound.take_acknowledgement() {
             let mut packet = Packet::new(self.client_tag);
             packet.push(wire::SACK, &sack);
             self.outbox.extend(packet.seal());
@@ -317,78 +317,82 @@ impl Sctp {
     pub(crate) fn resume(
         &mut self,
         now: Instant,
-        former: Former,
+        former: PreviousAssociation,
         channels: &[(Channel, u16)],
     ) -> bool {
         let (endpoint, limits) = (&mut self.endpoint, &self.limits);
         let begun = contain("sctp", || {
             let config = transport_config(limits);
-            Continuation::begin(now, former, channels, endpoint, config)
+            RestoredAssociation::begin(now, former, channels, endpoint, config)
         });
-        let Ok(Some((continuation, standing))) = begun else {
+        let Ok(Some((restored, state))) = begun else {
             return false;
         };
-        self.revival = None;
-        self.ledger.resume(standing);
-        self.continuation = Some(continuation);
+        self.restart = None;
+        self.tracker.resume(state);
+        self.restored = Some(restored);
         self.send_outbox();
         true
     }
 
     /// Takes a packet of a client whose association is continued.
-    pub(crate) fn handle_continued(&mut self, now: Instant, packet: Bytes) -> Result<(), Discard> {
+    pub(crate) fn handle_restored_packet(
+        &mut self,
+        now: Instant,
+        packet: Bytes,
+    ) -> Result<(), Discard> {
         // It gets a new checksum, which must not hide a wrong one.
         if !has_checksum(&packet) {
             return Err(Discard::Malformed);
         }
-        let Some(continuation) = &mut self.continuation else {
+        let Some(restored) = &mut self.restored else {
             return Ok(());
         };
-        let verdict = continuation.receive(now, &packet);
-        self.follow(now, verdict);
+        let outcome = restored.receive(now, &packet);
+        self.follow(now, outcome);
         self.drive(now)
     }
 
     /// Lets time pass for an association that is continued.
-    pub(crate) fn continue_in_time(&mut self, now: Instant) {
-        if let Some(continuation) = &mut self.continuation {
-            let verdict = continuation.handle_timeout(now);
-            self.follow(now, verdict);
+    pub(crate) fn handle_restored_timeout(&mut self, now: Instant) {
+        if let Some(restored) = &mut self.restored {
+            let outcome = restored.handle_timeout(now);
+            self.follow(now, outcome);
         }
     }
 
     /// Nothing more is translated: another association has taken its place.
-    pub(crate) fn abandon_continuation(&mut self) {
-        if let Some(session) = self.drop_continuation().and_then(|mut c| c.take_session()) {
+    pub(crate) fn abandon_restored(&mut self) {
+        if let Some(session) = self.take_restored().and_then(|mut c| c.take_session()) {
             self.forget(&session);
         }
     }
 
-    fn drop_continuation(&mut self) -> Option<Continuation> {
-        let continuation = self.continuation.take()?;
-        self.torn += continuation.torn();
-        Some(continuation)
+    fn take_restored(&mut self) -> Option<RestoredAssociation> {
+        let restored = self.restored.take()?;
+        self.torn += restored.torn();
+        Some(restored)
     }
 
-    fn follow(&mut self, now: Instant, verdict: Verdict) {
+    fn follow(&mut self, now: Instant, outcome: Outcome) {
         self.send_outbox();
-        match verdict {
-            Verdict::GoOn => {}
-            Verdict::Accepted => self.accept(),
-            Verdict::Restart(reason) => self.fall_back(now, reason),
+        match outcome {
+            Outcome::Continue => {}
+            Outcome::Accepted => self.accept(),
+            Outcome::Restart(reason) => self.fall_back(now, reason),
         }
     }
 
     /// The client goes on with us.
     fn accept(&mut self) {
-        let Some(continuation) = &mut self.continuation else {
+        let Some(restored) = &mut self.restored else {
             return;
         };
-        let Some(session) = continuation.take_session() else {
+        let Some(session) = restored.take_session() else {
             return;
         };
-        let channels = continuation.channels().to_vec();
-        self.ledger.clear_pending_skips();
+        let channels = restored.channels().to_vec();
+        self.tracker.clear_pending_skips();
         let former = self.current.replace(session);
         let others = std::mem::take(&mut self.pending);
         for other in others.into_iter().chain(former) {
@@ -401,27 +405,27 @@ impl Sctp {
 
     /// The association cannot be continued.
     fn fall_back(&mut self, now: Instant, reason: &'static str) {
-        let Some(mut continuation) = self.drop_continuation() else {
+        let Some(mut restored) = self.take_restored() else {
             return;
         };
         tracing::warn!(reason, "data channels begin anew; messages may be lost");
-        let handle = continuation.handle();
+        let handle = restored.handle();
         let current = self.current.take_if(|session| session.handle == handle);
-        for session in current.into_iter().chain(continuation.take_session()) {
+        for session in current.into_iter().chain(restored.take_session()) {
             self.forget(&session);
             self.close_channels();
         }
-        self.revival = Some(Revival::new(continuation.channels()));
-        self.begin_anew(now);
+        self.restart = Some(AssociationRestart::new(restored.channels()));
+        self.restart_association(now);
     }
 
     fn send_outbox(&mut self) {
         while let Some(packet) = self
-            .continuation
+            .restored
             .as_mut()
-            .and_then(Continuation::poll_outbox)
+            .and_then(RestoredAssociation::poll_outbox)
         {
-            self.ledger.note_sent(&packet);
+            self.tracker.note_sent(&packet);
             self.transmits.push_back(packet);
         }
     }
@@ -430,7 +434,7 @@ impl Sctp {
 /// Leads the library through a handshake. Gives its tag and its first TSN.
 fn establish(
     now: Instant,
-    standing: &Standing,
+    state: &AssociationState,
     endpoint: &mut Endpoint,
     session: &mut Session,
 ) -> Option<(u32, u32)> {
@@ -438,10 +442,10 @@ fn establish(
     let chunk = wire::chunks(&init).find(|chunk| chunk.kind == wire::INIT)?;
     let (tag, initial) = (chunk.u32(4)?, chunk.u32(16)?);
     let mut value = Vec::with_capacity(16 + PARAMETERS.len());
-    value.extend_from_slice(&standing.client_tag.to_be_bytes());
-    value.extend_from_slice(&standing.window.to_be_bytes());
-    value.extend_from_slice(&standing.client_streams.0.to_be_bytes());
-    value.extend_from_slice(&standing.client_streams.1.to_be_bytes());
+    value.extend_from_slice(&state.client_tag.to_be_bytes());
+    value.extend_from_slice(&state.window.to_be_bytes());
+    value.extend_from_slice(&state.client_streams.0.to_be_bytes());
+    value.extend_from_slice(&state.client_streams.1.to_be_bytes());
     value.extend_from_slice(&FIRST.to_be_bytes());
     value.extend_from_slice(&PARAMETERS);
     for (kind, value) in [(wire::INIT_ACK, &value[..]), (wire::COOKIE_ACK, &[])] {

@@ -1,6 +1,6 @@
 //! Finds the lowest TSN that a client still holds for us, when another node received what came
 //! before. Everything below it was acknowledged there; nothing from it on may be acknowledged before
-//! it is here. Fed by `inward` with what arrives while that is not known.
+//! it is here. Fed by `inbound` with what arrives while that is not known.
 //!
 //! A sender whose chunks are not acknowledged begins again with the lowest of them (RFC 9260 §6.3.3),
 //! so the lowest TSN seen is it, as soon as something shows that a retransmission has begun.
@@ -22,9 +22,9 @@ const AHEAD_MAX: u32 = 1 << 24;
 
 /// Chunks in the order of their TSNs.
 #[derive(Default)]
-pub(super) struct Held(Vec<(u32, Bytes)>);
+pub(super) struct BufferedChunk(Vec<(u32, Bytes)>);
 
-impl Held {
+impl BufferedChunk {
     /// Keeps a chunk; false if it is here already.
     pub(super) fn insert(&mut self, tsn: u32, chunk: Bytes) -> bool {
         let at = self.0.partition_point(|(held, _)| is_before(*held, tsn));
@@ -109,7 +109,7 @@ impl Search {
         now: Instant,
         tsn: u32,
         is_new: bool,
-        held: &Held,
+        held: &BufferedChunk,
     ) -> Option<u32> {
         let lowest = held.lowest()?;
         // Nothing below it can be outstanding; what came twice was sent again.
@@ -133,7 +133,7 @@ impl Search {
     }
 
     /// Lets time pass; the result is that of [`Search::note`].
-    pub(super) fn handle_timeout(&mut self, now: Instant, held: &Held) -> Option<u32> {
+    pub(super) fn handle_timeout(&mut self, now: Instant, held: &BufferedChunk) -> Option<u32> {
         self.doubt.take_if(|at| *at <= now)?;
         // Packets out of order leave no holes, once they are all here; the beginning of what is sent
         // again and something newer do.

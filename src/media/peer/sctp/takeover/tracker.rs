@@ -1,5 +1,5 @@
 //! Where the association with the client stands, read off the packets on the wire, so that another
-//! node can go on with it (`continuation`). The library keeps its own state to itself.
+//! node can go on with it (`takeover::restore`). The library keeps its own state to itself.
 //!
 //! Sits between the library and DTLS and sees every packet, both ways, as the client does: what a
 //! translator changes it has changed already. Owned by `Sctp`; carried by the transport's snapshot.
@@ -29,7 +29,7 @@ const FORWARD_TSN_SUPPORTED: u16 = 0xc000;
 
 /// An established association.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub(crate) struct Standing {
+pub(crate) struct AssociationState {
     /// Tag of the packets that the client sends.
     pub(crate) our_tag: u32,
     /// Tag of those that it receives.
@@ -51,14 +51,14 @@ pub(crate) struct Standing {
     pub(crate) streams: Vec<(u16, u16)>,
 }
 
-impl Standing {
+impl AssociationState {
     /// Whether it can be what this node wrote.
     pub(crate) const fn is_sane(&self) -> bool {
         self.our_tag != 0 && self.client_tag != 0 && self.streams.len() <= STREAMS_MAX
     }
 
     /// Whether another node can continue the association. If not, that node restarts it.
-    pub(crate) fn can_continue(&self) -> bool {
+    pub(crate) fn is_restorable(&self) -> bool {
         self.skips && self.pending_skips() <= PENDING_SKIPS_MAX
     }
 
@@ -111,28 +111,28 @@ struct Offer {
 
 /// Reads packets.
 #[derive(Default)]
-pub(crate) struct Ledger {
+pub(crate) struct AssociationTracker {
     /// Our INIT that was not answered yet.
     offer: Option<Offer>,
     /// The oldest goes first.
     handshakes: VecDeque<Handshake>,
-    standing: Option<Standing>,
+    state: Option<AssociationState>,
 }
 
-impl Ledger {
-    pub(crate) const fn standing(&self) -> Option<&Standing> {
-        self.standing.as_ref()
+impl AssociationTracker {
+    pub(crate) const fn state(&self) -> Option<&AssociationState> {
+        self.state.as_ref()
     }
 
     /// Goes on from another node's ledger.
-    pub(crate) fn resume(&mut self, standing: Standing) {
-        self.standing = Some(standing);
+    pub(crate) fn resume(&mut self, state: AssociationState) {
+        self.state = Some(state);
     }
 
     /// The client has acknowledged this node's skip, and with it all earlier ones.
     pub(crate) fn clear_pending_skips(&mut self) {
-        if let Some(standing) = &mut self.standing {
-            standing.streams.retain(|(id, _)| *id != NO_STREAM);
+        if let Some(state) = &mut self.state {
+            state.streams.retain(|(id, _)| *id != NO_STREAM);
         }
     }
 
@@ -182,10 +182,10 @@ impl Ledger {
                 COOKIE_ECHO => {}
                 _ => {
                     self.establish(tag);
-                    if let Some(standing) = &mut self.standing
-                        && standing.client_tag == tag
+                    if let Some(state) = &mut self.state
+                        && state.client_tag == tag
                     {
-                        standing.note_sent(&chunk);
+                        state.note_sent(&chunk);
                     }
                 }
             }
@@ -194,14 +194,14 @@ impl Ledger {
 
     /// Something other than a handshake goes to this tag: that is the association now.
     fn establish(&mut self, tag: u32) {
-        if self.standing.as_ref().is_some_and(|s| s.client_tag == tag) {
+        if self.state.as_ref().is_some_and(|s| s.client_tag == tag) {
             return;
         }
         let known = self.handshakes.iter().find(|h| h.client_tag == tag);
         let Some((handshake, ours)) = known.and_then(|known| Some((known, known.ours?))) else {
             return;
         };
-        self.standing = Some(Standing {
+        self.state = Some(AssociationState {
             our_tag: ours.tag,
             client_tag: tag,
             skips: handshake.skips,
@@ -215,7 +215,7 @@ impl Ledger {
     }
 }
 
-impl Standing {
+impl AssociationState {
     fn note_sent(&mut self, chunk: &Chunk<'_>) {
         match chunk.kind {
             wire::DATA => {

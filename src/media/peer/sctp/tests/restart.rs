@@ -215,7 +215,7 @@ impl Link {
     /// Another node takes over; nothing of the old one is left.
     fn replace_server(&mut self) {
         self.server = Sctp::new(ChannelPlan::Client, DataLimits::default());
-        self.server.revive(
+        self.server.restore_channels(
             &[
                 (Channel::Reliable, 2),
                 // Nonsense of a client is dropped.
@@ -308,7 +308,8 @@ fn lost_handshake_packets_are_repeated_soon() {
 fn both_ends_may_begin_at_once() {
     // The client had no association yet when its session moved.
     let mut link = Link::new();
-    link.server.revive(&[(Channel::Reliable, 2)], None);
+    link.server
+        .restore_channels(&[(Channel::Reliable, 2)], None);
     link.server.begin(link.now);
     link.run(Duration::from_secs(2), |link| {
         link.opened == [Channel::Reliable]
@@ -339,7 +340,7 @@ fn this_crates_client_takes_a_restart_too() {
     let mut net = Net::opened_by_client(0.0);
     net.server = Sctp::new(ChannelPlan::Client, DataLimits::default());
     net.server
-        .revive(&[(Channel::Lossy, 0), (Channel::Reliable, 2)], None);
+        .restore_channels(&[(Channel::Lossy, 0), (Channel::Reliable, 2)], None);
     net.opened.clear();
     net.server.begin(net.now);
     net.run(|net| net.opened == [Channel::Reliable, Channel::Lossy]);

@@ -6,7 +6,7 @@ use dcsctp::api::DcSctpSocket;
 use super::restart::{BINARY, Browser, DELAY, Link};
 use super::*;
 use crate::peer::sctp::packet;
-use crate::peer::sctp::takeover::restore::Former;
+use crate::peer::sctp::takeover::restore::PreviousAssociation;
 use crate::peer::sctp::takeover::tracker::PENDING_SKIPS_MAX;
 use crate::peer::sctp::wire;
 
@@ -26,19 +26,19 @@ impl Link {
         link
     }
 
-    fn standing(&self) -> Standing {
-        self.server.standing().cloned().expect("established")
+    fn state(&self) -> AssociationState {
+        self.server.state().cloned().expect("established")
     }
 
-    /// The server dies with all that is under way; another goes on from `standing`. What the former
+    /// The server dies with all that is under way; another goes on from `state`. What the former
     /// one received stays received.
-    fn kill(&mut self, standing: Standing, sequence: u32) {
+    fn kill(&mut self, state: AssociationState, sequence: u32) {
         self.flush();
         self.wire.clear();
         self.opened.clear();
         self.server = Sctp::new(ChannelPlan::Client, DataLimits::default());
-        let former = Former { standing, sequence };
-        self.server.revive(&CHANNELS, Some(former));
+        let former = PreviousAssociation { state, sequence };
+        self.server.restore_channels(&CHANNELS, Some(former));
     }
 
     /// Time in which the client hears nothing.
@@ -61,8 +61,8 @@ impl Link {
     }
 
     /// The server dies, nobody answers for a while, another goes on.
-    fn take_over(&mut self, standing: Standing, sequence: u32, outage: Duration) {
-        self.kill(standing, sequence);
+    fn take_over(&mut self, state: AssociationState, sequence: u32, outage: Duration) {
+        self.kill(state, sequence);
         self.outage(outage);
         self.accept();
     }
@@ -97,11 +97,11 @@ impl Link {
     /// The client has said 1 to 3, which all nodes have, and says this as its server dies.
     fn taken_over_behind_three(last: std::ops::Range<u8>) -> Self {
         let mut link = Self::ready();
-        let standing = link.standing();
+        let state = link.state();
         link.say_numbered(1..4);
         link.settle();
         link.say_numbered(last);
-        link.take_over(standing, 3, Duration::from_millis(100));
+        link.take_over(state, 3, Duration::from_millis(100));
         link
     }
 
@@ -131,9 +131,9 @@ fn what_was_on_its_way_arrives_once_and_in_order() {
     let mut link = Link::ready();
     link.say(0..3);
     link.settle();
-    let standing = link.standing();
+    let state = link.state();
     link.say(0..5);
-    link.take_over(standing, 0, Duration::from_millis(300));
+    link.take_over(state, 0, Duration::from_millis(300));
     link.say(5..9);
     link.hear(0..9);
     link.received.clear();
@@ -144,7 +144,7 @@ fn what_was_on_its_way_arrives_once_and_in_order() {
 #[test]
 fn a_checkpoint_may_be_behind() {
     let mut link = Link::ready();
-    let standing = link.standing();
+    let state = link.state();
     link.say(0..40);
     link.settle();
     // The former server received these and had no time to acknowledge them.
@@ -155,7 +155,7 @@ fn a_checkpoint_may_be_behind() {
     }
     while link.server.poll_transmit().is_some() {}
     link.say(42..45);
-    link.kill(standing, 0);
+    link.kill(state, 0);
     link.outage(Duration::from_millis(200));
     link.received.clear();
     link.accept();
@@ -172,8 +172,8 @@ fn an_idle_client_notices_nothing() {
     let mut link = Link::ready();
     link.talk();
     link.settle();
-    let standing = link.standing();
-    link.take_over(standing, 0, Duration::from_secs(3));
+    let state = link.state();
+    link.take_over(state, 0, Duration::from_secs(3));
     link.received.clear();
     link.say(0..1);
     let took = link.hear(0..1);
@@ -188,13 +188,13 @@ fn several_servers_die_in_a_row() {
     let mut link = Link::ready();
     let mut next = 0;
     for hop in 0..4 {
-        let standing = link.standing();
+        let state = link.state();
         link.say(next..next + 4);
         let early = Bytes::from(vec![hop; 2000]);
         link.server
             .send(link.now, Channel::Reliable, early.clone())
             .expect("open or waits");
-        link.take_over(standing, 0, Duration::from_millis(150));
+        link.take_over(state, 0, Duration::from_millis(150));
         link.server
             .send(link.now, Channel::Reliable, early.clone())
             .expect("open");
@@ -210,9 +210,9 @@ fn several_servers_die_in_a_row() {
 #[test]
 fn a_lost_retransmission_is_waited_for() {
     let mut link = Link::ready();
-    let standing = link.standing();
+    let state = link.state();
     link.say(0..5);
-    link.take_over(standing, 0, Duration::from_millis(100));
+    link.take_over(state, 0, Duration::from_millis(100));
     link.losses_up = 1;
     link.hear(0..5);
     assert_eq!(link.browser.restarts, 0);
@@ -221,12 +221,12 @@ fn a_lost_retransmission_is_waited_for() {
 #[test]
 fn a_handshake_that_the_client_has_not_finished_is_finished() {
     let mut link = Link::opened();
-    let standing = link.standing();
+    let state = link.state();
     link.say(0..3);
     link.browser.send(STREAM, BINARY, &[3; 20_000]);
     link.browser.send(STREAM, BINARY, &[4; 20_000]);
     // The former server had the client's last packet, and its answer is lost.
-    link.kill(standing, 0);
+    link.kill(state, 0);
     link.server.begin(link.now);
     link.run(PATIENCE, |link| link.opened.len() == 2);
     link.hear(0..5);
@@ -237,9 +237,9 @@ fn a_handshake_that_the_client_has_not_finished_is_finished() {
 #[test]
 fn a_lost_skip_is_repeated() {
     let mut link = Link::ready();
-    let standing = link.standing();
+    let state = link.state();
     link.say(0..5);
-    link.kill(standing, 0);
+    link.kill(state, 0);
     link.losses = 2;
     link.server.begin(link.now);
     link.run(Duration::from_millis(600), |link| link.opened.len() == 2);
@@ -259,14 +259,14 @@ fn after_unacknowledged_skips(servers: u16, delivered: u16) -> Link {
     }
     link.flush();
     for server in 0..servers {
-        link.kill(link.standing(), 0);
+        link.kill(link.state(), 0);
         link.server.begin(link.now);
         if server < delivered {
             let skip = link.server.poll_transmit().expect("skips");
             link.browser.socket.handle_input(&skip);
         }
     }
-    link.kill(link.standing(), 0);
+    link.kill(link.state(), 0);
     link
 }
 
@@ -280,7 +280,7 @@ fn skips_that_the_client_may_have_missed_are_repeated() {
             link.received.clear();
             link.talk();
             assert_eq!(link.browser.restarts, 0, "{delivered} of {servers}");
-            assert_eq!(link.standing().pending_skips(), 0);
+            assert_eq!(link.state().pending_skips(), 0);
         }
     }
 }
@@ -293,7 +293,7 @@ fn too_many_pending_skips_restart_the_association_at_once() {
     link.settle();
     link.talk();
     assert_eq!(link.browser.restarts, 1);
-    assert_eq!(link.standing().pending_skips(), 0);
+    assert_eq!(link.state().pending_skips(), 0);
 }
 
 #[test]
@@ -301,9 +301,9 @@ fn a_count_that_a_former_release_did_not_clear_does_no_harm() {
     let mut link = Link::ready();
     link.talk();
     link.settle();
-    let mut standing = link.standing();
-    standing.add_pending_skip();
-    link.take_over(standing, 0, DELAY);
+    let mut state = link.state();
+    state.add_pending_skip();
+    link.take_over(state, 0, DELAY);
     link.talk();
     assert_eq!(link.browser.restarts, 0);
 }
@@ -311,10 +311,10 @@ fn a_count_that_a_former_release_did_not_clear_does_no_harm() {
 #[test]
 fn long_messages_arrive_whole() {
     let mut link = Link::ready();
-    let standing = link.standing();
+    let state = link.state();
     link.browser.send(STREAM, BINARY, &[0; 20_000]);
     link.browser.send(STREAM, BINARY, &[1; 20_000]);
-    link.take_over(standing, 0, Duration::from_millis(100));
+    link.take_over(state, 0, Duration::from_millis(100));
     link.hear(0..2);
     assert!(link.received.iter().all(|(_, m)| m.len() == 20_000));
     assert_eq!(link.browser.restarts, 0);
@@ -330,8 +330,8 @@ fn the_rest_of_a_torn_message_is_skipped() {
     link.run(PATIENCE, |link| link.wire.iter().any(|(_, up, _)| !up));
     link.run(PATIENCE, |link| link.wire.iter().all(|(_, up, _)| *up));
     assert!(link.heard().is_empty());
-    let standing = link.standing();
-    link.take_over(standing, 0, Duration::from_millis(100));
+    let state = link.state();
+    link.take_over(state, 0, Duration::from_millis(100));
     link.run(PATIENCE, |link| link.heard().len() >= 3);
     assert_eq!(link.heard(), [1, 2, 3]);
     assert_eq!(link.server.dropped_in(), 1);
@@ -344,7 +344,7 @@ fn the_rest_of_a_torn_message_is_skipped() {
 fn lossy_messages_that_were_given_up_do_not_block() {
     for reliable_first in [true, false] {
         let mut link = Link::ready();
-        let standing = link.standing();
+        let state = link.state();
         if reliable_first {
             link.say(0..1);
         }
@@ -354,7 +354,7 @@ fn lossy_messages_that_were_given_up_do_not_block() {
         if !reliable_first {
             link.say(0..1);
         }
-        link.take_over(standing, 0, Duration::from_millis(900));
+        link.take_over(state, 0, Duration::from_millis(900));
         link.say(1..3);
         link.browser.send_lossy(LOSSY, &[9]);
         link.hear(0..3);
@@ -367,9 +367,9 @@ fn lossy_messages_that_were_given_up_do_not_block() {
 #[test]
 fn a_lossy_message_alone_is_given_up_too() {
     let mut link = Link::ready();
-    let standing = link.standing();
+    let state = link.state();
     link.browser.send_lossy(LOSSY, &[1]);
-    link.take_over(standing, 0, Duration::from_millis(600));
+    link.take_over(state, 0, Duration::from_millis(600));
     link.say(0..3);
     link.hear(0..3);
     assert_eq!(link.browser.restarts, 0);
@@ -418,11 +418,11 @@ fn what_is_lost_as_the_path_changes_is_taken_from_what_an_sdk_sends_again() {
 #[test]
 fn packets_out_of_order_are_no_retransmission() {
     let mut link = Link::ready();
-    let standing = link.standing();
+    let state = link.state();
     link.say(0..20);
     link.settle();
     link.say(20..22);
-    link.kill(standing, 0);
+    link.kill(state, 0);
     link.accept();
     // Two new packets, the second first.
     link.say(22..23);
@@ -441,7 +441,7 @@ fn packets_out_of_order_are_no_retransmission() {
 fn what_the_former_server_had_behind_a_gap_is_not_waited_for_forever() {
     for later in [0, 3] {
         let mut link = Link::ready();
-        let standing = link.standing();
+        let state = link.state();
         // The first is lost; the others are received and reported.
         link.say(0..1);
         link.losses_up = 1;
@@ -450,7 +450,7 @@ fn what_the_former_server_had_behind_a_gap_is_not_waited_for_forever() {
         link.run(PATIENCE, |link| link.wire.iter().any(|(_, up, _)| !up));
         link.run(PATIENCE, |link| link.wire.iter().all(|(_, up, _)| *up));
         link.say(2..3);
-        link.kill(standing, 0);
+        link.kill(state, 0);
         link.accept();
         link.say(3..3 + later);
         link.run(PATIENCE, |link| link.browser.restarts == 1);
@@ -464,9 +464,9 @@ fn what_the_former_server_had_behind_a_gap_is_not_waited_for_forever() {
 #[test]
 fn a_client_that_cannot_skip_begins_anew() {
     let mut link = Link::ready();
-    let mut standing = link.standing();
-    standing.skips = false;
-    link.kill(standing, 0);
+    let mut state = link.state();
+    state.skips = false;
+    link.kill(state, 0);
     link.server.begin(link.now);
     link.run(PATIENCE, |link| link.opened.len() == 2);
     assert_eq!(link.browser.restarts, 1);
@@ -477,9 +477,9 @@ fn a_client_that_cannot_skip_begins_anew() {
 #[test]
 fn a_client_that_does_not_know_the_association_begins_anew() {
     let mut link = Link::ready();
-    let mut standing = link.standing();
-    standing.client_tag ^= 1;
-    link.kill(standing, 0);
+    let mut state = link.state();
+    state.client_tag ^= 1;
+    link.kill(state, 0);
     link.server.begin(link.now);
     let took = link.run(PATIENCE, |link| link.opened.len() == 2);
     assert!(took >= Duration::from_secs(2) && took < Duration::from_millis(2500));
@@ -491,12 +491,12 @@ fn a_client_that_does_not_know_the_association_begins_anew() {
 #[test]
 fn a_checkpoint_from_before_the_last_server_is_not_used() {
     let mut link = Link::ready();
-    let standing = link.standing();
-    link.kill(standing.clone(), 0);
+    let state = link.state();
+    link.kill(state.clone(), 0);
     link.accept();
     link.talk();
     // This server made no checkpoint.
-    link.kill(standing, 0);
+    link.kill(state, 0);
     link.server.begin(link.now);
     link.run(PATIENCE, |link| link.opened.len() == 2);
     assert_eq!(link.browser.restarts, 1);
@@ -507,8 +507,8 @@ fn a_checkpoint_from_before_the_last_server_is_not_used() {
 #[test]
 fn a_client_that_begins_anew_by_itself_is_followed() {
     let mut link = Link::ready();
-    let standing = link.standing();
-    link.kill(standing, 0);
+    let state = link.state();
+    link.kill(state, 0);
     link.accept();
     link.browser = Browser::new(link.now);
     link.opened.clear();
@@ -521,10 +521,10 @@ fn a_client_that_begins_anew_by_itself_is_followed() {
 #[test]
 fn an_association_that_ends_meanwhile_does_not_stay() {
     let mut link = Link::ready();
-    let standing = link.standing();
-    link.kill(standing.clone(), 0);
+    let state = link.state();
+    link.kill(state.clone(), 0);
     link.server.begin(link.now);
-    let mut abort = wire::Packet::new(standing.our_tag);
+    let mut abort = wire::Packet::new(state.our_tag);
     abort.push(wire::ABORT, &[]);
     let abort = abort.seal().expect("has a chunk");
     link.server.handle(link.now, abort).expect("is taken");
@@ -538,11 +538,11 @@ fn an_association_that_ends_meanwhile_does_not_stay() {
 #[test]
 fn damaged_packets_change_nothing() {
     let mut link = Link::ready();
-    let standing = link.standing();
+    let state = link.state();
     link.say(0..3);
-    link.kill(standing.clone(), 0);
+    link.kill(state.clone(), 0);
     link.server.begin(link.now);
-    let mut packet = wire::Packet::new(standing.our_tag);
+    let mut packet = wire::Packet::new(state.our_tag);
     packet.push(wire::SACK, &[0; 3]);
     packet.push(wire::FORWARD_TSN, &[0; 2]);
     packet.push(wire::DATA, &[0; 5]);
@@ -563,8 +563,8 @@ fn damaged_packets_change_nothing() {
 #[test]
 fn a_channel_that_the_client_closes_closes() {
     let mut link = Link::ready();
-    let standing = link.standing();
-    link.kill(standing, 0);
+    let state = link.state();
+    link.kill(state, 0);
     link.accept();
     link.say(0..2);
     link.hear(0..2);
@@ -587,7 +587,7 @@ proptest! {
     ) {
         let mut link = Link::ready();
         let mut next = 0;
-        let mut standing = link.standing();
+        let mut state = link.state();
         link.loss = loss;
         for (lived, outage, messages) in hops {
             let begun = link.now;
@@ -599,12 +599,12 @@ proptest! {
             next += messages;
             // The checkpoint of a server that lived for a moment may be its first.
             if !behind || link.now - begun > Duration::from_millis(500) {
-                standing = link.standing();
+                state = link.state();
             }
-            link.kill(standing.clone(), 0);
+            link.kill(state.clone(), 0);
             link.outage(Duration::from_millis(outage));
             link.server.begin(link.now);
-            standing = link.standing();
+            state = link.state();
         }
         // Whatever happened, the channel works in the end.
         link.loss = 0.0;
@@ -654,21 +654,21 @@ proptest! {
         accepted in any::<bool>(),
     ) {
         let mut link = Link::ready();
-        let standing = link.standing();
-        link.kill(standing.clone(), 0);
+        let state = link.state();
+        link.kill(state.clone(), 0);
         if accepted {
             link.accept();
         } else {
             link.server.begin(link.now);
         }
         for chunks in packets {
-            let mut packet = wire::Packet::new(standing.our_tag);
+            let mut packet = wire::Packet::new(state.our_tag);
             for (kind, flags, mut value, is_near) in chunks {
                 // A number close to those in use gets farther.
                 if is_near {
-                    wire::add_u32(&mut value, 0, standing.acknowledged);
+                    wire::add_u32(&mut value, 0, state.acknowledged);
                     if let Some(first) = value.get_mut(..2) {
-                        first.copy_from_slice(&standing.acknowledged.to_be_bytes()[..2]);
+                        first.copy_from_slice(&state.acknowledged.to_be_bytes()[..2]);
                     }
                 }
                 let mut chunk = vec![kind, flags, 0, value.len() as u8 + 4];
@@ -689,8 +689,8 @@ proptest! {
 #[test]
 fn checksums_are_those_of_the_wire() {
     let mut link = Link::ready();
-    let standing = link.standing();
-    link.kill(standing, 0);
+    let state = link.state();
+    link.kill(state, 0);
     link.server.begin(link.now);
     let packet = link.server.poll_transmit().expect("skips");
     assert!(packet::has_checksum(&packet));

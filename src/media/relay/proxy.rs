@@ -13,7 +13,7 @@ pub const HEAD_LEN: usize = 20;
 
 /// Which way a datagram goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Direction {
     /// It came from the client.
     Up,
     /// It is for the client.
@@ -28,16 +28,16 @@ pub enum Way {
 
 /// Whose datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OnLoan {
+pub struct ProxyHeader {
     /// Which way it goes.
-    pub way: Way,
+    pub direction: Direction,
     /// The client's address.
     pub client: SocketAddr,
     /// By which of the passing node's own addresses the client is heard.
     pub own: u8,
 }
 
-impl OnLoan {
+impl ProxyHeader {
     /// The head behind the kind.
     pub(super) fn head(&self) -> [u8; HEAD_LEN - 1] {
         let ip = match self.client.ip() {
@@ -52,12 +52,12 @@ impl OnLoan {
     }
 
     /// Reads it.
-    pub(super) fn read(way: Way, head: [u8; HEAD_LEN - 1]) -> Self {
+    pub(super) fn read(direction: Direction, head: [u8; HEAD_LEN - 1]) -> Self {
         let [own, address @ .., high, low] = head;
         let ip = Ipv6Addr::from_octets(address);
         let ip = ip.to_ipv4_mapped().map_or(IpAddr::V6(ip), IpAddr::V4);
         Self {
-            way,
+            direction,
             client: SocketAddr::new(ip, u16::from_be_bytes([high, low])),
             own,
         }
@@ -67,27 +67,27 @@ impl OnLoan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::relay::message::{Message, parse, write_on_loan};
+    use crate::relay::message::{Message, parse, write_proxied};
 
     #[test]
     fn a_datagram_survives_with_its_address() {
         let mut buffer = [0; 1_200];
-        for (way, address) in [
-            (Way::Up, "192.0.2.7:300"),
-            (Way::Down, "[2001:db8::7]:65535"),
-            (Way::Done, "192.0.2.7:300"),
+        for (direction, address) in [
+            (Direction::Up, "192.0.2.7:300"),
+            (Direction::Down, "[2001:db8::7]:65535"),
+            (Direction::Done, "192.0.2.7:300"),
         ] {
-            let loan = OnLoan {
-                way,
+            let proxy_header = ProxyHeader {
+                direction,
                 client: address.parse().expect("an address"),
                 own: 3,
             };
-            let len = write_on_loan(&mut buffer, &loan, b"datagram");
+            let len = write_proxied(&mut buffer, &proxy_header, b"datagram");
             assert_eq!(len, HEAD_LEN + 8);
-            let Ok(Message::OnLoan(read, inside)) = parse(&buffer[..len]) else {
+            let Ok(Message::Proxied(read, inside)) = parse(&buffer[..len]) else {
                 panic!("not a datagram");
             };
-            assert_eq!((read, inside), (loan, &b"datagram"[..]));
+            assert_eq!((read, inside), (proxy_header, &b"datagram"[..]));
             for cut in 1..HEAD_LEN {
                 assert!(parse(&buffer[..cut]).is_err(), "{cut}");
             }
