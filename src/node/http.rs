@@ -2,7 +2,7 @@
 //!
 //! `run` starts it on the node's own port and, if configured, on one that several nodes of a machine
 //! share. It decides nothing: [`rtc`] hands upgrade requests to `signal` and `session`, [`twirp`]
-//! hands API calls to `signal::room_service`.
+//! hands API calls to `signal::api`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_raft::Change;
+use flotilla_signal::api::rpc::caller_of;
 use flotilla_signal::data::DataOut;
-use flotilla_signal::room_service::rpc::caller_of;
 
 use tokio::sync::{Notify, oneshot};
 

@@ -4,7 +4,7 @@
 //! upgrade request ─ connect ─ token ─┐                       ┌─ Reply ─ wire ─ client
 //! frame ─ wire ─ SignalRequest ──────┼─ session::Session ────┼─ Propose ─ the group's log
 //! room events, media events, data ───┘                       └─ Media ─ the engine, Data ─ others
-//! Twirp request ─ room_service ─ command or query
+//! Twirp request ─ api ─ command or query
 //! ```
 //!
 //! `flotilla-node` feeds requests, room events and media events to [`session::Session`] and carries
@@ -12,20 +12,18 @@
 
 pub mod agent;
 pub mod allowance;
+pub mod api;
 pub mod config;
 pub mod connect;
 pub mod convert;
 pub mod data;
 pub mod ice_servers;
 pub mod id_source;
-mod json;
 pub mod media;
 pub mod quirks;
 pub mod room_config;
-pub mod room_service;
 pub mod session;
 pub mod token;
-pub mod webhook;
 pub mod wire;
 
 pub use livekit_protocol as proto;

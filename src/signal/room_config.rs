@@ -1,6 +1,6 @@
 //! What a room is made with: a request or a token's `roomConfig`, over a named configuration, over the defaults.
 //!
-//! `session::join` and `room_service` turn a [`RoomTemplate`] into a command.
+//! `session::join` and `api` turn a [`RoomTemplate`] into a command.
 
 use std::sync::Arc;
 

@@ -32,12 +32,10 @@ use crate::id_source::IdSource;
 use crate::media;
 use crate::token::Claims;
 
-mod adopt;
 mod blobs;
 mod core;
 mod data;
 mod data_tracks;
-mod early;
 mod join;
 mod leave;
 mod live;
@@ -45,27 +43,28 @@ mod negotiate;
 mod offers;
 mod proposals;
 mod publish;
-mod rejoin;
 mod request;
 mod resume;
 mod subscribe;
+mod takeover;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 mod update;
 
-use self::adopt::Adoption;
 use self::core::{Core, Flow};
 use join::Pending;
 use leave::Leaving;
 use live::Live;
 use proposals::{Landed, Purpose};
+use takeover::adopt::Adoption;
+use takeover::rejoin;
 
-pub use adopt::{Adopting, Keepsake, may_adopt};
 pub use leave::RESUME_SETTLE;
-pub use rejoin::may_rejoin;
 pub use resume::refusal as resume_refusal;
+pub use takeover::adopt::{Adopting, Keepsake, may_adopt};
+pub use takeover::rejoin::may_rejoin;
 
 /// What a new session starts from.
 #[derive(Clone, Debug)]

@@ -13,13 +13,13 @@ use flotilla_media::takeover::snapshot::TransportSnapshot;
 use flotilla_media::{codec, peer, rtp};
 use flotilla_model::encoding;
 use flotilla_model::id::{BootId, Identity, NodeId, UnixMillis};
+use flotilla_signal::api::{ApiRequest, Format};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::Endpoint;
 use flotilla_signal::data;
 use flotilla_signal::id_source::IdSource;
-use flotilla_signal::room_service::{ApiRequest, Format};
 use flotilla_signal::token::{Claims, Keys, VideoGrant};
-use flotilla_signal::{connect, room_service, token, wire};
+use flotilla_signal::{api, connect, token, wire};
 
 #[path = "targets/draw.rs"]
 mod draw;
@@ -180,7 +180,7 @@ fn room_service_call(bytes: &[u8]) {
         request_id: None,
         now: UnixMillis(0),
     };
-    let _ = room_service::parse(&request, &mut IdSource::new([7; 32]));
+    let _ = api::parse(&request, &mut IdSource::new([7; 32]));
 }
 
 fn log_entry(bytes: &[u8]) {

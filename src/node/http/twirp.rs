@@ -12,11 +12,9 @@ use axum::routing::post;
 use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::id::{RequestId, UnixMillis};
 use flotilla_raft::ProposeError;
+use flotilla_signal::api::rpc::Rpc;
+use flotilla_signal::api::{self, ApiError, ApiRequest, Call, Code, Format, SendData, dispatch};
 use flotilla_signal::id_source::IdSource;
-use flotilla_signal::room_service::rpc::Rpc;
-use flotilla_signal::room_service::{
-    self, ApiError, ApiRequest, Call, Code, Format, SendData, dispatch,
-};
 use flotilla_signal::session::CommitError;
 use flotilla_signal::token::{self, Claims};
 use rand::RngCore as _;
@@ -84,7 +82,7 @@ fn service_of(method: &str) -> (&'static str, &'static [&'static str]) {
     if dispatch::METHODS.contains(&method) {
         ("AgentDispatchService", dispatch::METHODS)
     } else {
-        ("RoomService", room_service::METHODS)
+        ("RoomService", api::room::METHODS)
     }
 }
 
@@ -129,8 +127,8 @@ async fn answer(
         request_id,
         now: shared.group.time(),
     };
-    let call = room_service::parse(&request, &mut IdSource::new(seed))
-        .map_err(|error| error.with_route(&route))?;
+    let call =
+        api::parse(&request, &mut IdSource::new(seed)).map_err(|error| error.with_route(&route))?;
     let id = request_id.unwrap_or_else(new_request);
     let body = match call {
         Call::Propose {

@@ -7,8 +7,8 @@ use flotilla_model::webhook::Webhook;
 use livekit_protocol::RoomConfiguration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::json;
-use crate::webhook::WebhookConfig;
+use crate::api::json;
+use crate::api::webhook::WebhookConfig;
 
 fn is_false(value: &bool) -> bool {
     !value

@@ -11,7 +11,7 @@ use axum::body::Body;
 use flotilla_control::webhooks::is_temporary;
 use flotilla_model::id::UnixMillis;
 use flotilla_model::webhook::{QueuedEvent, Receiver};
-use flotilla_signal::webhook;
+use flotilla_signal::api::webhook;
 use futures_util::future::BoxFuture;
 use http::{Request, Uri, header, response};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};

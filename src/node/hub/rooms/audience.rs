@@ -9,8 +9,8 @@ use flotilla_model::id::{Identity, NodeId, Revision, RoomName, TrackSid};
 use flotilla_model::media::Channel;
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
+use flotilla_signal::api::rpc::caller_of;
 use flotilla_signal::data::DataOut;
-use flotilla_signal::room_service::rpc::caller_of;
 
 use super::{LocalRoom, Missed};
 use crate::session::inbox::Message;

@@ -100,7 +100,7 @@ fn a_track_keeps_its_sid_if_it_is_published_again_in_time() {
     let second = world.rejoin(first);
     assert_eq!(world.publish(second, microphone()), kept);
     assert_eq!(alice(&world).tracks.len(), 2);
-    world.advance(crate::session::rejoin::REPUBLISH_WITHIN);
+    world.advance(crate::session::takeover::rejoin::REPUBLISH_WITHIN);
     assert!(alice(&world).tracks.keys().eq([&kept]));
 }
 
@@ -121,7 +121,7 @@ fn a_takeover_after_a_rejoin_asks_the_client_for_its_messages() {
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
     // One node has only numbers of the former client.
-    let acknowledged = crate::session::rejoin::sequence_offset(alice(&world)) + 9;
+    let acknowledged = crate::session::takeover::rejoin::sequence_offset(alice(&world)) + 9;
     world.input(
         next,
         Input::Claimed(Box::new(Claimed {

@@ -23,18 +23,19 @@ use flotilla_model::room::Room;
 use livekit_protocol as proto;
 use serde::{Deserialize, Serialize};
 
-use super::core::{Core, Flow};
-use super::early::Early;
-use super::live::Live;
-use super::proposals::Purpose;
-use super::publish::Published;
-use super::subscribe::Wish;
-use super::{Claimed, CommitError, Input, Output, Phase, Resuming, Session, join, leave, rejoin};
+use super::rejoin;
+use super::reorder::Early;
 use crate::config::SessionConfig;
 use crate::connect::Reconnect;
 use crate::data::DataOut;
 use crate::id_source::IdSource;
 use crate::media::{self, Channel, Restore, Target};
+use crate::session::core::{Core, Flow};
+use crate::session::live::Live;
+use crate::session::proposals::Purpose;
+use crate::session::publish::Published;
+use crate::session::subscribe::Wish;
+use crate::session::{Claimed, CommitError, Input, Output, Phase, Resuming, Session, join, leave};
 use crate::token::Claims;
 
 /// What a session that is taken over starts from.
@@ -82,7 +83,7 @@ pub fn may_adopt(
 
 /// A takeover on its way.
 #[derive(Debug)]
-pub(super) struct Adoption {
+pub(in crate::session) struct Adoption {
     resuming: Resuming,
     /// Epoch that the proposal under way names.
     asked: Epoch,
@@ -182,15 +183,15 @@ impl Session {
 
 impl Adoption {
     /// The client has come once more, before it was answered.
-    pub(super) fn replace(&mut self, resuming: Resuming) {
+    pub(in crate::session) fn replace(&mut self, resuming: Resuming) {
         self.resuming = resuming;
     }
 
-    pub(super) const fn deadline(&self) -> Instant {
+    pub(in crate::session) const fn deadline(&self) -> Instant {
         self.until
     }
 
-    pub(super) fn handle_timeout(&mut self, core: &mut Core, now: Instant) -> Flow {
+    pub(in crate::session) fn handle_timeout(&mut self, core: &mut Core, now: Instant) -> Flow {
         if self.until > now {
             return Flow::Stay;
         }
@@ -214,7 +215,7 @@ impl Adoption {
         core.propose(command, Purpose::Adopt);
     }
 
-    pub(super) fn handle_decided(
+    pub(in crate::session) fn handle_decided(
         &mut self,
         core: &mut Core,
         result: Result<Reply, CommitError>,
@@ -260,7 +261,7 @@ impl Adoption {
         (me.sid == core.sid).then_some(me)
     }
 
-    pub(super) fn handle_event(
+    pub(in crate::session) fn handle_event(
         &mut self,
         core: &mut Core,
         change: &RoomEvent,
@@ -309,7 +310,7 @@ impl Adoption {
     }
 
     /// Goes on, or (`Err`) is done: in the room.
-    pub(super) fn handle(
+    pub(in crate::session) fn handle(
         &mut self,
         core: &mut Core,
         now: Instant,
@@ -381,7 +382,7 @@ impl Live {
     }
 
     /// Keeps a message until the client has said what it has received.
-    pub(super) fn hold(&mut self, core: &mut Core, message: Arc<DataOut>) {
+    pub(in crate::session) fn hold(&mut self, core: &mut Core, message: Arc<DataOut>) {
         self.held_bytes += message.payload.len();
         self.held.push_back(message);
         while self.held_bytes > core.config.limits.data_queue_bytes_max
@@ -394,7 +395,11 @@ impl Live {
 
     /// The engine's side of a session that was taken over, once the client has said what it has.
     /// Nothing is left to do for any other session.
-    pub(super) fn create_peers(&mut self, core: &mut Core, state: Option<&proto::SyncState>) {
+    pub(in crate::session) fn create_peers(
+        &mut self,
+        core: &mut Core,
+        state: Option<&proto::SyncState>,
+    ) {
         if !core.peers_pending {
             return;
         }
@@ -428,7 +433,7 @@ impl Live {
     }
 
     /// The client has told late which data channels it has.
-    pub(super) fn restore_channels(&self, core: &mut Core, state: &proto::SyncState) {
+    pub(in crate::session) fn restore_channels(&self, core: &mut Core, state: &proto::SyncState) {
         let channels = channels(state);
         if !channels.is_empty() {
             core.media(media::Command::RestoreChannels {

@@ -1,11 +1,16 @@
 //! Twirp requests into commands, outcomes into responses.
 
+use super::room::METHODS;
 use super::*;
 use crate::data::inspect;
+use crate::media::Channel;
+use crate::session::CommitError;
 use crate::session::testing::{WALL, World, claims, config, microphone};
 use flotilla_model::command::{Entry, Rejection};
 use flotilla_model::id::RequestId;
+use livekit_protocol as proto;
 use proptest::prelude::*;
+use prost::Message as _;
 
 fn admin() -> Claims {
     let mut claims = claims("admin");
@@ -219,7 +224,7 @@ fn every_method_asks_for_its_grant() {
 
 #[test]
 fn the_list_of_methods_is_what_is_answered() {
-    for method in super::METHODS {
+    for method in METHODS {
         let answer = call(method, &json!({}));
         let is_unknown = matches!(&answer, Err(error) if error.code == Code::BadRoute);
         assert!(!is_unknown, "{method}");

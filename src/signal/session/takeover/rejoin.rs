@@ -13,7 +13,7 @@ use flotilla_model::track::Track;
 use crate::token::Claims;
 
 /// How long the former session's tracks wait for the client to publish them again.
-pub(super) const REPUBLISH_WITHIN: Duration = Duration::from_secs(10);
+pub(in crate::session) const REPUBLISH_WITHIN: Duration = Duration::from_secs(10);
 
 /// Whether a join with this token may take over a participant's sid. The caller checks that the
 /// participant's session is gone.
@@ -29,7 +29,7 @@ pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
 }
 
 /// Whether a client that resumes was replaced by a newer one under the same sid.
-pub(super) fn is_replaced(claims: &Claims, participant: &Participant) -> bool {
+pub(in crate::session) fn is_replaced(claims: &Claims, participant: &Participant) -> bool {
     let rejoins = participant.presence.rejoins;
     rejoins > 0 && claims.issued_at() < participant.token_issued_at
         || claims.rejoins.is_some_and(|own| own < rejoins)
@@ -37,12 +37,12 @@ pub(super) fn is_replaced(claims: &Claims, participant: &Participant) -> bool {
 
 /// What is added to the numbers of a participant's reliable messages. Each new client counts from 1,
 /// and readers drop numbers that they have passed for a sid.
-pub(super) fn sequence_offset(participant: &Participant) -> u32 {
+pub(in crate::session) fn sequence_offset(participant: &Participant) -> u32 {
     u32::from(participant.presence.rejoins.min(REJOINS_MAX)) << 26
 }
 
 /// Whether subscribers of `former` can take the packets of `new` without a new negotiation.
-pub(super) fn continues(former: &Track, new: &Track) -> bool {
+pub(in crate::session) fn continues(former: &Track, new: &Track) -> bool {
     let mut codecs = former.codecs.iter().zip(&new.codecs);
     (former.kind, former.source, &former.name, former.encryption)
         == (new.kind, new.source, &new.name, new.encryption)

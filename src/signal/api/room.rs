@@ -1,131 +1,24 @@
-//! LiveKit's `RoomService` over Twirp: request bytes into a command, a query or a message, and what
-//! came of it into response bytes.
+//! LiveKit's `RoomService`.
 //!
-//! `flotilla-node` checks the token, hands method, body and claims to [`parse`], proposes or reads
-//! the state as the [`Call`] says, and finishes with [`Answer::finish`] or [`Query::run`]. Errors are
-//! Twirp's: a JSON object and the status that belongs to its code.
+//! Each handler turns a request into a command, a query or a data message. `flotilla-node` executes
+//! the resulting [`Call`] and then uses the types here to encode the response.
 
 use flotilla_model::State;
-use flotilla_model::command::{Command, CreateRoom, Outcome, ParticipantUpdate, Rejection, Reply};
+use flotilla_model::command::{Command, Outcome, ParticipantUpdate, Rejection, Reply};
 use flotilla_model::extension::ExtensionChange;
-use flotilla_model::id::{Identity, ParticipantSid, RequestId, RoomName, TrackSid, UnixMillis};
+use flotilla_model::id::{Identity, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::room::Room;
 use livekit_protocol as proto;
 use prost::Message as _;
 
-use crate::config::SessionConfig;
+use super::{ApiError, ApiRequest, Call, Code, Format, check, identity};
 use crate::convert;
 use crate::data::{DataOut, content};
 use crate::id_source::IdSource;
-use crate::json::{self, Described};
 use crate::media::Channel;
 use crate::room_config::RoomTemplate;
 use crate::session::CommitError;
-use crate::token::{Claims, VideoGrant};
-
-pub mod dispatch;
-mod error;
-pub mod rpc;
-
-pub use error::{ApiError, Code};
-
-/// How bodies are written.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Format {
-    /// `application/protobuf`.
-    Protobuf,
-    /// `application/json`.
-    Json,
-}
-
-impl Format {
-    /// From a `Content-Type` header.
-    ///
-    /// # Errors
-    /// `bad_route`, as Twirp has it, for anything else.
-    pub fn of(content_type: &str) -> Result<Self, ApiError> {
-        let media_type = content_type.split(';').next().unwrap_or_default().trim();
-        if media_type.eq_ignore_ascii_case("application/protobuf") {
-            Ok(Self::Protobuf)
-        } else if media_type.eq_ignore_ascii_case("application/json") {
-            Ok(Self::Json)
-        } else {
-            let text = format!("unexpected Content-Type: {content_type:?}");
-            Err(ApiError::new(Code::BadRoute, text))
-        }
-    }
-
-    /// `Content-Type` of the response.
-    #[must_use]
-    pub fn content_type(self) -> &'static str {
-        match self {
-            Self::Protobuf => "application/protobuf",
-            Self::Json => "application/json",
-        }
-    }
-
-    fn read<T: Described>(self, body: &[u8]) -> Result<T, ApiError> {
-        let malformed = |format: &str, error: String| {
-            let text = format!("the {format} request could not be decoded: {error}");
-            ApiError::new(Code::Malformed, text)
-        };
-        match self {
-            Self::Protobuf => {
-                T::decode(body).map_err(|error| malformed("protobuf", error.to_string()))
-            }
-            Self::Json => json::read(body).map_err(|error| malformed("json", error.to_string())),
-        }
-    }
-
-    fn write<T: Described>(self, message: &T) -> Vec<u8> {
-        match self {
-            Self::Protobuf => message.encode_to_vec(),
-            Self::Json => json::write(message),
-        }
-    }
-}
-
-/// A request with everything that deciding it needs.
-#[derive(Clone, Copy, Debug)]
-pub struct ApiRequest<'a> {
-    /// Method, the last part of the path.
-    pub method: &'a str,
-    /// How body and response are written.
-    pub format: Format,
-    /// Body.
-    pub body: &'a [u8],
-    /// What the token says.
-    pub claims: &'a Claims,
-    /// The node's configuration.
-    pub config: &'a SessionConfig,
-    /// Id that the caller gives to all attempts of one call.
-    pub request_id: Option<RequestId>,
-    /// Now, and no earlier than anything the node has seen: tokens issued before are revoked by default.
-    pub now: UnixMillis,
-}
-
-/// What a request comes to.
-#[derive(Clone, PartialEq, Debug)]
-pub enum Call {
-    /// Ask the log for a change; [`Answer::finish`] makes the response of its outcome.
-    Propose {
-        /// The change.
-        command: Command,
-        /// A second change, to be asked for whatever became of the first.
-        after: Option<Command>,
-        /// The response to make of the first one's outcome.
-        answer: Answer,
-    },
-    /// Read the state, up to date; [`Query::run`] makes the response.
-    Read(Query),
-    /// Send data to participants; [`SendData::message`] and [`SendData::finish`].
-    Send(SendData),
-    /// Call a participant's method.
-    Rpc(rpc::Rpc),
-    /// A call of `AgentDispatchService`.
-    Dispatch(dispatch::DispatchCall),
-}
 
 /// Which response a proposal is answered with.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -190,54 +83,7 @@ pub const METHODS: &[&str] = &[
     "PerformRpc",
 ];
 
-/// Reads a request and checks that the token allows it.
-///
-/// # Errors
-/// An [`ApiError`] that is the response.
-pub fn parse(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
-    match request.method {
-        "CreateRoom" => create_room(request, ids),
-        "ListRooms" => list_rooms(request),
-        "DeleteRoom" => delete_room(request),
-        "ListParticipants" => list_participants(request),
-        "GetParticipant" => get_participant(request),
-        "RemoveParticipant" => remove_participant(request),
-        "MutePublishedTrack" => mute_published_track(request),
-        "UpdateParticipant" => update_participant(request),
-        "UpdateSubscriptions" => update_subscriptions(request),
-        "SendData" => send_data(request),
-        "UpdateRoomMetadata" => update_room_metadata(request),
-        "MoveParticipant" | "ForwardParticipant" => send_to_room(request, ids),
-        "PerformRpc" => rpc::perform(request, ids),
-        "CreateDispatch" => dispatch::create(request, ids),
-        "DeleteDispatch" => dispatch::delete(request),
-        "ListDispatch" => dispatch::list(request),
-        other => Err(ApiError::new(
-            Code::BadRoute,
-            format!("no handler for method {other:?} of livekit.RoomService"),
-        )),
-    }
-}
-
 impl ApiRequest<'_> {
-    fn read<T: Described>(&self) -> Result<T, ApiError> {
-        self.format.read(self.body)
-    }
-
-    fn require(&self, grant: impl Fn(&VideoGrant) -> bool) -> Result<(), ApiError> {
-        if self.claims.video.as_ref().is_some_and(grant) {
-            return Ok(());
-        }
-        Err(ApiError::not_permitted())
-    }
-
-    fn require_admin(&self, room: &str) -> Result<RoomName, ApiError> {
-        if !self.claims.administers(room) {
-            return Err(ApiError::not_permitted());
-        }
-        Ok(RoomName(room.to_owned()))
-    }
-
     fn propose(&self, command: Command, shape: Shape) -> Call {
         let format = self.format;
         Call::Propose {
@@ -252,56 +98,13 @@ impl ApiRequest<'_> {
         Call::Read(Query { format, what })
     }
 
-    fn room_name(&self, name: String) -> Result<RoomName, ApiError> {
-        if name.is_empty() {
-            return Err(ApiError::new(Code::InvalidArgument, "no room name"));
-        }
-        check(
-            "room name length",
-            name.len(),
-            self.config.limits.room_name_bytes_max,
-        )?;
-        Ok(RoomName(name))
-    }
-
-    fn default_room(&self, name: String, ids: &mut IdSource) -> Result<CreateRoom, ApiError> {
-        Ok(RoomTemplate::default().room(self.room_name(name)?, self.config, ids))
-    }
-
     fn room_shape(&self) -> Shape {
         Shape::Room(self.config.enabled_codecs.clone())
     }
-
-    fn check_metadata(&self, metadata: &str) -> Result<(), ApiError> {
-        check(
-            "metadata size",
-            metadata.len(),
-            self.config.limits.metadata_bytes_max,
-        )
-    }
-}
-
-/// Refuses what is longer than its limit, in bytes.
-fn check(what: &str, bytes: usize, limit: usize) -> Result<(), ApiError> {
-    if bytes <= limit {
-        return Ok(());
-    }
-    Err(ApiError::new(
-        Code::InvalidArgument,
-        format!("{what} exceeds limits: {bytes} bytes, at most {limit}"),
-    ))
-}
-
-/// No participant has an empty identity.
-fn identity(text: &str) -> Result<Identity, ApiError> {
-    if text.is_empty() {
-        return Err(ApiError::rejected(&Rejection::ParticipantNotFound));
-    }
-    Ok(Identity(text.to_owned()))
 }
 
 /// A room that exists takes over what the request says.
-fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+pub(super) fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
     let asked: proto::CreateRoomRequest = request.read()?;
     let (name, preset) = (
@@ -320,7 +123,7 @@ fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, Api
 }
 
 /// A move and a forward have the same request, and both have an empty response.
-fn send_to_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+pub(super) fn send_to_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     let asked: proto::MoveParticipantRequest = request.read()?;
     let (room, identity) = (
         request.require_admin(&asked.room)?,
@@ -350,7 +153,7 @@ fn send_to_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, Ap
     ))
 }
 
-fn list_rooms(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn list_rooms(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     request.require(|video| video.room_list)?;
     let asked: proto::ListRoomsRequest = request.read()?;
     Ok(request.read_state(What::Rooms(
@@ -359,7 +162,7 @@ fn list_rooms(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     )))
 }
 
-fn delete_room(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn delete_room(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
     let asked: proto::DeleteRoomRequest = request.read()?;
     if asked.room.is_empty() {
@@ -369,13 +172,13 @@ fn delete_room(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     Ok(request.propose(Command::DeleteRoom { room }, Shape::DeleteRoom))
 }
 
-fn list_participants(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn list_participants(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let asked: proto::ListParticipantsRequest = request.read()?;
     let room = request.require_admin(&asked.room)?;
     Ok(request.read_state(What::Participants(room)))
 }
 
-fn get_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn get_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let asked: proto::RoomParticipantIdentity = request.read()?;
     let room = request.require_admin(&asked.room)?;
     Ok(request.read_state(What::Participant(room, identity(&asked.identity)?)))
@@ -383,7 +186,7 @@ fn get_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
 
 /// Tokens issued before now are revoked, unless the request names another time; a new one lets the
 /// participant in again. They are revoked as well if the participant is not there, which the response says.
-fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let asked: proto::RoomParticipantIdentity = request.read()?;
     let room = request.require_admin(&asked.room)?;
     let identity = identity(&asked.identity)?;
@@ -409,7 +212,7 @@ fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     })
 }
 
-fn mute_published_track(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn mute_published_track(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let asked: proto::MuteRoomTrackRequest = request.read()?;
     let room = request.require_admin(&asked.room)?;
     if !asked.muted && !request.config.remote_unmute {
@@ -427,7 +230,7 @@ fn mute_published_track(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     Ok(request.propose(command, Shape::Muted))
 }
 
-fn update_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn update_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let asked: proto::UpdateParticipantRequest = request.read()?;
     let room = request.require_admin(&asked.room)?;
     let limits = &request.config.limits;
@@ -453,7 +256,7 @@ fn update_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     Ok(request.propose(command, Shape::Participant))
 }
 
-fn update_subscriptions(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn update_subscriptions(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let asked: proto::UpdateSubscriptionsRequest = request.read()?;
     let room = request.require_admin(&asked.room)?;
     let of_participants = asked
@@ -475,7 +278,7 @@ fn update_subscriptions(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     Ok(request.propose(command, Shape::Subscriptions))
 }
 
-fn update_room_metadata(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn update_room_metadata(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let asked: proto::UpdateRoomMetadataRequest = request.read()?;
     let room = request.require_admin(&asked.room)?;
     request.check_metadata(&asked.metadata)?;
@@ -486,7 +289,7 @@ fn update_room_metadata(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     Ok(request.propose(command, request.room_shape()))
 }
 
-fn send_data(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+pub(super) fn send_data(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     let asked: proto::SendDataRequest = request.read()?;
     let room = request.require_admin(&asked.room)?;
     let nonce = match asked.nonce.len() {
@@ -646,6 +449,3 @@ impl SendData {
         self.format.write(&proto::SendDataResponse {})
     }
 }
-
-#[cfg(test)]
-mod tests;

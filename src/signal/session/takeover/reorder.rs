@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::ParticipantSid;
 
-use super::core::Core;
-use super::live::Live;
 use crate::data::DataOut;
+use crate::session::core::Core;
+use crate::session::live::Live;
 
 /// Messages wait for older ones at least this long after a takeover. Nodes of older versions do not say when their
 /// answer ends, and a lost node's last messages come unasked.
@@ -27,7 +27,7 @@ const SETTLES_MAX: Duration = Duration::from_secs(5);
 
 /// Messages of a session that settles.
 #[derive(Debug)]
-pub(super) struct Early {
+pub(in crate::session) struct Early {
     since: Instant,
     waiting: BTreeMap<(ParticipantSid, u32), Arc<DataOut>>,
     bytes: usize,
@@ -35,7 +35,7 @@ pub(super) struct Early {
 
 impl Early {
     /// The session goes on here from now on.
-    pub(super) fn new(now: Instant) -> Self {
+    pub(in crate::session) fn new(now: Instant) -> Self {
         Self {
             since: now,
             waiting: BTreeMap::new(),
@@ -43,7 +43,7 @@ impl Early {
         }
     }
 
-    pub(super) fn deadline(&self, core: &Core) -> Instant {
+    pub(in crate::session) fn deadline(&self, core: &Core) -> Instant {
         let wait = if core.repeats_pending {
             SETTLES_MAX
         } else {
@@ -68,7 +68,11 @@ impl Early {
 
 impl Live {
     /// Lets a message wait if older ones of its sender may still come; whether it waits.
-    pub(super) fn waits_for_older(&mut self, core: &mut Core, message: &Arc<DataOut>) -> bool {
+    pub(in crate::session) fn waits_for_older(
+        &mut self,
+        core: &mut Core,
+        message: &Arc<DataOut>,
+    ) -> bool {
         let last = self.channels.last_received(&message.from);
         let Some(early) = &mut self.early else {
             return false;
@@ -84,7 +88,7 @@ impl Live {
     }
 
     /// Passes on what has waited for the last message of this sender.
-    pub(super) fn release_next(&mut self, core: &mut Core, from: &ParticipantSid) {
+    pub(in crate::session) fn release_next(&mut self, core: &mut Core, from: &ParticipantSid) {
         while let Some(early) = &mut self.early {
             let next = self.channels.last_received(from).saturating_add(1);
             let Some(message) = early.take(from, next) else {
@@ -95,7 +99,7 @@ impl Live {
     }
 
     /// What is missing does not come any more.
-    pub(super) fn settle(&mut self, core: &mut Core) {
+    pub(in crate::session) fn settle(&mut self, core: &mut Core) {
         let waiting = self.early.take().map(|early| early.waiting);
         for message in waiting.into_iter().flatten().map(|(_, message)| message) {
             self.deliver_data(core, &message);

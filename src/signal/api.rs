@@ -1,0 +1,215 @@
+//! LiveKit's server API: Twirp services and webhooks.
+//!
+//! `flotilla-node` verifies the token and passes the method, body and claims to [`parse`]. It then
+//! executes the returned [`Call`], which also encodes the response. Errors follow Twirp version 7.
+
+use flotilla_model::command::{Command, CreateRoom, Rejection};
+use flotilla_model::id::{Identity, RequestId, RoomName, UnixMillis};
+
+use crate::config::SessionConfig;
+use crate::id_source::IdSource;
+use crate::room_config::RoomTemplate;
+use crate::token::{Claims, VideoGrant};
+
+pub mod dispatch;
+mod error;
+pub(crate) mod json;
+pub mod room;
+pub mod rpc;
+pub mod webhook;
+
+pub use error::{ApiError, Code};
+use json::Described;
+pub use room::{Answer, Query, SendData};
+
+/// How bodies are written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Format {
+    /// `application/protobuf`.
+    Protobuf,
+    /// `application/json`.
+    Json,
+}
+
+impl Format {
+    /// From a `Content-Type` header.
+    ///
+    /// # Errors
+    /// `bad_route`, as Twirp has it, for anything else.
+    pub fn of(content_type: &str) -> Result<Self, ApiError> {
+        let media_type = content_type.split(';').next().unwrap_or_default().trim();
+        if media_type.eq_ignore_ascii_case("application/protobuf") {
+            Ok(Self::Protobuf)
+        } else if media_type.eq_ignore_ascii_case("application/json") {
+            Ok(Self::Json)
+        } else {
+            let text = format!("unexpected Content-Type: {content_type:?}");
+            Err(ApiError::new(Code::BadRoute, text))
+        }
+    }
+
+    /// `Content-Type` of the response.
+    #[must_use]
+    pub fn content_type(self) -> &'static str {
+        match self {
+            Self::Protobuf => "application/protobuf",
+            Self::Json => "application/json",
+        }
+    }
+
+    fn read<T: Described>(self, body: &[u8]) -> Result<T, ApiError> {
+        let malformed = |format: &str, error: String| {
+            let text = format!("the {format} request could not be decoded: {error}");
+            ApiError::new(Code::Malformed, text)
+        };
+        match self {
+            Self::Protobuf => {
+                T::decode(body).map_err(|error| malformed("protobuf", error.to_string()))
+            }
+            Self::Json => json::read(body).map_err(|error| malformed("json", error.to_string())),
+        }
+    }
+
+    fn write<T: Described>(self, message: &T) -> Vec<u8> {
+        match self {
+            Self::Protobuf => message.encode_to_vec(),
+            Self::Json => json::write(message),
+        }
+    }
+}
+
+/// A request with everything that deciding it needs.
+#[derive(Clone, Copy, Debug)]
+pub struct ApiRequest<'a> {
+    /// Method, the last part of the path.
+    pub method: &'a str,
+    /// How body and response are written.
+    pub format: Format,
+    /// Body.
+    pub body: &'a [u8],
+    /// What the token says.
+    pub claims: &'a Claims,
+    /// The node's configuration.
+    pub config: &'a SessionConfig,
+    /// Id that the caller gives to all attempts of one call.
+    pub request_id: Option<RequestId>,
+    /// Now, and no earlier than anything the node has seen: tokens issued before are revoked by default.
+    pub now: UnixMillis,
+}
+
+/// What a request comes to.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Call {
+    /// Ask the log for a change; [`Answer::finish`] makes the response of its outcome.
+    Propose {
+        /// The change.
+        command: Command,
+        /// A second change, to be asked for whatever became of the first.
+        after: Option<Command>,
+        /// The response to make of the first one's outcome.
+        answer: Answer,
+    },
+    /// Read the state, up to date; [`Query::run`] makes the response.
+    Read(Query),
+    /// Send data to participants; [`SendData::message`] and [`SendData::finish`].
+    Send(SendData),
+    /// Call a participant's method.
+    Rpc(rpc::Rpc),
+    /// A call of `AgentDispatchService`.
+    Dispatch(dispatch::DispatchCall),
+}
+
+/// Reads a request and checks that the token allows it.
+///
+/// # Errors
+/// An [`ApiError`] that is the response.
+pub fn parse(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+    match request.method {
+        "CreateRoom" => room::create_room(request, ids),
+        "ListRooms" => room::list_rooms(request),
+        "DeleteRoom" => room::delete_room(request),
+        "ListParticipants" => room::list_participants(request),
+        "GetParticipant" => room::get_participant(request),
+        "RemoveParticipant" => room::remove_participant(request),
+        "MutePublishedTrack" => room::mute_published_track(request),
+        "UpdateParticipant" => room::update_participant(request),
+        "UpdateSubscriptions" => room::update_subscriptions(request),
+        "SendData" => room::send_data(request),
+        "UpdateRoomMetadata" => room::update_room_metadata(request),
+        "MoveParticipant" | "ForwardParticipant" => room::send_to_room(request, ids),
+        "PerformRpc" => rpc::perform(request, ids),
+        "CreateDispatch" => dispatch::create(request, ids),
+        "DeleteDispatch" => dispatch::delete(request),
+        "ListDispatch" => dispatch::list(request),
+        other => Err(ApiError::new(
+            Code::BadRoute,
+            format!("no handler for method {other:?} of livekit.RoomService"),
+        )),
+    }
+}
+
+impl ApiRequest<'_> {
+    fn read<T: Described>(&self) -> Result<T, ApiError> {
+        self.format.read(self.body)
+    }
+
+    fn require(&self, grant: impl Fn(&VideoGrant) -> bool) -> Result<(), ApiError> {
+        if self.claims.video.as_ref().is_some_and(grant) {
+            return Ok(());
+        }
+        Err(ApiError::not_permitted())
+    }
+
+    fn require_admin(&self, room: &str) -> Result<RoomName, ApiError> {
+        if !self.claims.administers(room) {
+            return Err(ApiError::not_permitted());
+        }
+        Ok(RoomName(room.to_owned()))
+    }
+
+    fn room_name(&self, name: String) -> Result<RoomName, ApiError> {
+        if name.is_empty() {
+            return Err(ApiError::new(Code::InvalidArgument, "no room name"));
+        }
+        check(
+            "room name length",
+            name.len(),
+            self.config.limits.room_name_bytes_max,
+        )?;
+        Ok(RoomName(name))
+    }
+
+    fn default_room(&self, name: String, ids: &mut IdSource) -> Result<CreateRoom, ApiError> {
+        Ok(RoomTemplate::default().room(self.room_name(name)?, self.config, ids))
+    }
+
+    fn check_metadata(&self, metadata: &str) -> Result<(), ApiError> {
+        check(
+            "metadata size",
+            metadata.len(),
+            self.config.limits.metadata_bytes_max,
+        )
+    }
+}
+
+/// Refuses what is longer than its limit, in bytes.
+fn check(what: &str, bytes: usize, limit: usize) -> Result<(), ApiError> {
+    if bytes <= limit {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::InvalidArgument,
+        format!("{what} exceeds limits: {bytes} bytes, at most {limit}"),
+    ))
+}
+
+/// No participant has an empty identity.
+fn identity(text: &str) -> Result<Identity, ApiError> {
+    if text.is_empty() {
+        return Err(ApiError::rejected(&Rejection::ParticipantNotFound));
+    }
+    Ok(Identity(text.to_owned()))
+}
+
+#[cfg(test)]
+mod tests;
