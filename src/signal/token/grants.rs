@@ -145,7 +145,7 @@ impl Serialize for RoomConfigClaim {
 impl<'de> Deserialize<'de> for RoomConfigClaim {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let given = serde_json::Value::deserialize(deserializer)?;
-        let known = json::from_value(&given).map_err(serde::de::Error::custom)?;
+        let known = json::from_value(given.clone()).map_err(serde::de::Error::custom)?;
         let listed: Option<Vec<WebhookConfig>> =
             Deserialize::deserialize(&given["webhooks"]).map_err(serde::de::Error::custom)?;
         let webhooks: Result<_, _> = listed

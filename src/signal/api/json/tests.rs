@@ -311,11 +311,22 @@ impl<'de> de::Deserializer<'de> for Names {
     }
 }
 
-fn lacks<T: Described + DeserializeOwned>() -> Vec<&'static str> {
+fn lacks<T: DeserializeOwned>() -> Vec<&'static str> {
     let Err(Listed(names)) = T::deserialize(Names) else {
         panic!("a message is a struct");
     };
-    let is_missing = |name: &&str| !T::FIELDS.iter().any(|field| field.is_named(name));
+    let name = std::any::type_name::<T>()
+        .rsplit("::")
+        .next()
+        .expect("a type name");
+    let message = POOL
+        .get_message_by_name(&format!("livekit.{name}"))
+        .expect("a descriptor");
+    let is_missing = |name: &&str| {
+        !message
+            .fields()
+            .any(|field| [field.name(), field.json_name()].contains(name))
+    };
     names.into_iter().filter(is_missing).collect()
 }
 
@@ -397,17 +408,17 @@ fn values_of_the_wrong_type_are_refused_by_name() {
         (json!({"tags": []}), "tags"),
     ] {
         let refused = parsed::<proto::CreateRoomRequest>(&body);
-        assert_eq!(refused, Err(JsonError::Value(field)), "{body}");
+        assert_eq!(refused, Err(JsonError::Value(field.into())), "{body}");
     }
     let twice = json!({"emptyTimeout": 1, "empty_timeout": 2});
     assert_eq!(
         parsed::<proto::CreateRoomRequest>(&twice),
-        Err(JsonError::Twice("empty_timeout"))
+        Err(JsonError::Duplicate("empty_timeout".into()))
     );
     let names = parsed::<proto::ListRoomsRequest>(&json!({"names": [null]}));
-    assert_eq!(names, Err(JsonError::Value("names")));
+    assert_eq!(names, Err(JsonError::Value("names".into())));
     let not_a_list = parsed::<proto::ListRoomsRequest>(&json!({"names": "a"}));
-    assert_eq!(not_a_list, Err(JsonError::Value("names")));
+    assert_eq!(not_a_list, Err(JsonError::Value("names".into())));
     assert_eq!(
         parsed::<proto::ListRoomsRequest>(&json!(null)),
         Err(JsonError::NotAnObject)
@@ -416,6 +427,39 @@ fn values_of_the_wrong_type_are_refused_by_name() {
         let refused = read::<proto::ListRoomsRequest>(text.as_bytes());
         assert!(matches!(refused, Err(JsonError::Syntax(_))), "{text:?}");
     }
+}
+
+#[test]
+fn nested_errors_name_the_innermost_field() {
+    let body = json!({"agents": [{"agentName": 5}]});
+    let refused = parsed::<proto::CreateRoomRequest>(&body);
+    assert_eq!(refused, Err(JsonError::Value("agent_name".into())));
+}
+
+#[test]
+fn unknown_fields_in_list_elements_are_ignored() {
+    let body = json!({"metadata": null, "agents": [{"agentName": "a", "novelty": {}}]});
+    let request = parsed::<proto::CreateRoomRequest>(&body).expect("a valid request");
+    assert_eq!(request.agents[0].agent_name, "a");
+}
+
+#[test]
+fn absent_nested_messages_are_null_unless_optional() {
+    let mut dispatch = proto::AgentDispatch::default();
+    dispatch.state.get_or_insert_default().jobs = vec![proto::Job::default()];
+    let job = &written(&dispatch)["state"]["jobs"][0];
+    assert_eq!(job.get("room"), Some(&Value::Null));
+    assert_eq!(job.get("participant"), None);
+}
+
+#[test]
+fn descriptors_come_from_the_pinned_protocol_version() {
+    let pin = format!(
+        "livekit-protocol = \"={}\"",
+        env!("LIVEKIT_PROTOCOL_VERSION")
+    );
+    let manifest = include_str!("../../../../Cargo.toml");
+    assert!(manifest.contains(&pin), "update VERSION in build.rs");
 }
 
 proptest! {

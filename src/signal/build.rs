@@ -1,0 +1,51 @@
+//! Compiles the descriptors of LiveKit's server API for `api/json.rs`, without `protoc`.
+//!
+//! The `livekit-protocol` crate ships the `.proto` files, but does not export their location.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The version that the workspace pins. A test in `api/json/tests.rs` compares the two.
+const VERSION: &str = "0.8.2";
+const FILES: [&str; 2] = ["livekit_room.proto", "livekit_agent_dispatch.proto"];
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rustc-env=LIVEKIT_PROTOCOL_VERSION={VERSION}");
+    let include = in_registry_cache()
+        .or_else(in_cargo_metadata)
+        .ok_or("cannot find the .proto files of livekit-protocol: run `cargo fetch`")?;
+    let descriptors = protox::Compiler::new([include])?
+        .include_imports(true)
+        .include_source_info(false)
+        .open_files(FILES)?
+        .encode_file_descriptor_set();
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    Ok(std::fs::write(out.join("livekit.bin"), descriptors)?)
+}
+
+/// Searches the sources that Cargo unpacks before it runs any build script.
+fn in_registry_cache() -> Option<PathBuf> {
+    let home = env::var_os("CARGO_HOME").map(PathBuf::from);
+    let home = home.or_else(|| Some(env::home_dir()?.join(".cargo")))?;
+    let package = format!("livekit-protocol-{VERSION}");
+    let mut registries = home.join("registry/src").read_dir().ok()?.flatten();
+    registries.find_map(|registry| proto_folder(&registry.path().join(&package)))
+}
+
+/// Finds vendored sources. This is the fallback, because it needs every crate of the workspace.
+fn in_cargo_metadata() -> Option<PathBuf> {
+    let output = Command::new(env::var_os("CARGO")?)
+        .args(["metadata", "--format-version=1", "--frozen"])
+        .output()
+        .ok()?;
+    String::from_utf8_lossy(&output.stdout)
+        .split('"')
+        .filter_map(|text| text.strip_suffix("Cargo.toml"))
+        .find_map(|package| proto_folder(Path::new(package)))
+}
+
+fn proto_folder(package: &Path) -> Option<PathBuf> {
+    Some(package.join("protocol/protobufs")).filter(|folder| folder.join(FILES[0]).is_file())
+}
