@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, NodeId};
+use flotilla_model::rate;
 use flotilla_model::track::Kind;
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
@@ -495,8 +496,8 @@ impl Engine {
     fn handle_rtp(&mut self, now: Instant, from: Path, bytes: &mut [u8]) -> Result<(), Discard> {
         let id = self.addresses.get(from).ok_or(Discard::UnknownPeer)?;
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
-        let packets_max = self.config.packets_per_second;
-        if packets_max > 0 && !peer.media.take(now, 1, packets_max) {
+        let cost = rate::cost(1, self.config.packets_per_second);
+        if peer.media.try_take(now, cost).is_err() {
             return Err(Discard::LimitReached);
         }
         let receiver = peer.transport.receiver().ok_or(Discard::NotConnected)?;
@@ -523,8 +524,8 @@ impl Engine {
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
         let receiver = peer.transport.receiver().ok_or(Discard::NotConnected)?;
         let len = receiver.unprotect_rtcp(bytes)?;
-        let cost = quota::cost(&bytes[..len]);
-        if !peer.feedback.take(now, cost, quota::FEEDBACK_MAX) {
+        let cost = rate::cost(quota::cost(&bytes[..len]) as usize, quota::FEEDBACK_MAX);
+        if peer.feedback.try_take(now, cost).is_err() {
             return Err(Discard::LimitReached);
         }
         let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);

@@ -1,36 +1,12 @@
-//! Bounds the work that one client's packets cause on the media thread, which all clients of the
-//! shard share.
+//! The cost of RTCP feedback, which the engine charges to a per-client rate limiter.
 //!
-//! A client chooses how many packets it sends, and how much work one packet of feedback asks for.
-//! Both are counted per second; what is beyond the limit is dropped.
-
-use std::time::{Duration, Instant};
+//! All clients of a shard share one media thread, and one feedback packet can request much work.
+//! The engine therefore counts the items in a packet, and drops packets beyond the rate.
 
 use crate::rtp::rtcp::{self, Packet};
 
 /// Cost of feedback that a client may cause per second, see [`cost`].
 pub(crate) const FEEDBACK_MAX: u32 = 20_000;
-
-const SECOND: Duration = Duration::from_secs(1);
-
-/// What a client has used in the present second.
-#[derive(Default)]
-pub(crate) struct Quota {
-    since: Option<Instant>,
-    used: u32,
-}
-
-impl Quota {
-    /// Uses `cost` of the `max` per second; false if less than that is left.
-    pub(crate) fn take(&mut self, now: Instant, cost: u32, max: u32) -> bool {
-        let is_over = |since| now.saturating_duration_since(since) >= SECOND;
-        if self.since.is_none_or(is_over) {
-            (self.since, self.used) = (Some(now), 0);
-        }
-        self.used = self.used.saturating_add(cost);
-        self.used <= max
-    }
-}
 
 /// Cost of a compound packet (RFC 3550 §6.1): 1, and 1 for each missing packet, report and request
 /// in it.
@@ -58,17 +34,6 @@ pub(crate) fn cost(compound: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_second_brings_a_new_quota() {
-        let now = crate::test_epoch();
-        let mut quota = Quota::default();
-        assert!(quota.take(now, 60, 100));
-        assert!(quota.take(now + SECOND / 2, 40, 100));
-        assert!(!quota.take(now + SECOND / 2, 1, 100));
-        assert!(quota.take(now + SECOND, 100, 100));
-        assert!(!quota.take(now + SECOND * 3 / 2, 1, 100));
-    }
 
     #[test]
     fn feedback_costs_what_it_asks_for() {

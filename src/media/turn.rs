@@ -15,6 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use flotilla_model::rate::{self, RateLimiter};
 use rtc_stun::attributes::{
     ATTR_EVEN_PORT, ATTR_NONCE, ATTR_REALM, ATTR_REQUESTED_ADDRESS_FAMILY, ATTR_RESERVATION_TOKEN,
     ATTR_USERNAME,
@@ -34,7 +35,6 @@ use rtc_turn::proto::{PROTO_UDP, send_indication};
 
 use crate::framing::write_prefixed;
 use crate::path::{Carrier, ConnectionId, Path, PathKind, TURN};
-use crate::quota::Quota;
 pub use message::TurnError;
 use message::{Attributes, TurnMessage};
 
@@ -95,7 +95,7 @@ pub struct TurnSession {
     carrier: Carrier,
     nonce: String,
     allocation: Option<Allocation>,
-    requests: Quota,
+    requests: RateLimiter,
 }
 
 struct Allocation {
@@ -131,7 +131,7 @@ impl TurnSession {
             carrier,
             nonce,
             allocation: None,
-            requests: Quota::default(),
+            requests: RateLimiter::default(),
         }
     }
 
@@ -249,7 +249,8 @@ impl TurnSession {
         if message.kind().class != CLASS_REQUEST {
             return Err(TurnError::Malformed);
         }
-        if !self.requests.take(now, 1, REQUESTS_MAX) {
+        let cost = rate::cost(1, REQUESTS_MAX);
+        if self.requests.try_take(now, cost).is_err() {
             return Err(TurnError::TooManyRequests);
         }
         let mut key = None;

@@ -24,6 +24,7 @@ pub mod media;
 pub mod participant;
 pub mod permission;
 pub mod placement;
+pub mod rate;
 pub mod region;
 pub mod request;
 pub mod room;

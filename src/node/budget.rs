@@ -7,12 +7,12 @@
 use std::time::{Duration, Instant};
 
 use flotilla_model::command::Command;
+use flotilla_model::rate::{RateLimiter, cost};
 
-/// Seconds of its rate that a source may use at once after a pause.
-const BURST: f64 = 10.0;
-/// Seconds of its rate of bytes that a new source has. Less than [`BURST`]: a client could join again
-/// and again, and write a burst each time.
-const FRESH_BYTES: f64 = 1.0;
+/// Burst tolerance of both write rates.
+const BURST: Duration = Duration::from_secs(10);
+/// Initial burst of the byte rate. It is small, so that a client cannot gain a full burst by rejoining.
+const INITIAL_BYTE_BURST: Duration = Duration::from_secs(1);
 
 /// A rate of changes. 0 means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,20 +36,20 @@ pub struct WriteRates {
 #[derive(Debug)]
 pub struct WriteBudget {
     rate: WriteRate,
-    /// Seconds of the rate that are unused, for changes and for bytes. Below 0: the source has to
-    /// wait.
-    unused: [f64; 2],
-    at: Instant,
+    changes: RateLimiter,
+    bytes: RateLimiter,
 }
 
 impl WriteBudget {
     /// The budget of a new source.
     #[must_use]
     pub fn new(rate: WriteRate, now: Instant) -> Self {
+        let [changes, mut bytes] = [RateLimiter::new(BURST); 2];
+        bytes.take(now, BURST - INITIAL_BYTE_BURST);
         Self {
             rate,
-            unused: [BURST, FRESH_BYTES],
-            at: now,
+            changes,
+            bytes,
         }
     }
 
@@ -57,12 +57,8 @@ impl WriteBudget {
     /// what was taken before is paid off.
     pub fn take(&mut self, now: Instant, bytes: usize) -> Duration {
         let wait = self.wait(now);
-        let costs = [(1.0, self.rate.changes), (bytes as f64, self.rate.bytes)];
-        for (unused, (cost, rate)) in self.unused.iter_mut().zip(costs) {
-            if rate > 0 {
-                *unused -= cost / f64::from(rate);
-            }
-        }
+        self.changes.take(now, cost(1, self.rate.changes));
+        self.bytes.take(now, cost(bytes, self.rate.bytes));
         wait
     }
 
@@ -72,12 +68,10 @@ impl WriteBudget {
     }
 
     /// How long a change has to wait now.
-    pub fn wait(&mut self, now: Instant) -> Duration {
-        let passed = now.saturating_duration_since(self.at).as_secs_f64();
-        self.at = self.at.max(now);
-        self.unused = self.unused.map(|unused| (unused + passed).min(BURST));
-        let [changes, bytes] = self.unused;
-        Duration::from_secs_f64(-changes.min(bytes).min(0.0))
+    #[must_use]
+    pub fn wait(&self, now: Instant) -> Duration {
+        let ready_at = self.changes.ready_at().max(self.bytes.ready_at());
+        ready_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
     }
 }
 

@@ -11,7 +11,6 @@
 //! out what it gets back. Nothing here knows a socket, a task, the clock or ambient randomness.
 
 pub mod agent;
-pub mod allowance;
 pub mod api;
 pub mod config;
 pub mod connect;

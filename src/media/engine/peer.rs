@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use flotilla_model::rate::RateLimiter;
 use rand::Rng;
 
 use super::EngineConfig;
@@ -16,7 +17,6 @@ use crate::peer::sdp::Parsed;
 use crate::peer::transport::{
     Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig,
 };
-use crate::quota::Quota;
 use crate::takeover::snapshot::{PathSnapshot, TransportSnapshot};
 
 /// Source addresses remembered per peer: interfaces times address families, and those before a
@@ -106,9 +106,9 @@ pub(crate) struct Peer {
     pub(crate) described: Described,
     pub(crate) checkpoint: Checkpoint,
     /// Media packets of the client.
-    pub(crate) media: Quota,
+    pub(crate) media: RateLimiter,
     /// What its feedback asks for.
-    pub(crate) feedback: Quota,
+    pub(crate) feedback: RateLimiter,
     /// When its transport or its negotiation is due.
     pub(crate) deadline: Option<Instant>,
     /// The schedule's entry that counts.
@@ -152,8 +152,8 @@ impl Peer {
             opens_channels,
             described: Described::default(),
             checkpoint: Checkpoint::default(),
-            media: Quota::default(),
-            feedback: Quota::default(),
+            media: RateLimiter::default(),
+            feedback: RateLimiter::default(),
             deadline: None,
             scheduled: None,
         })
@@ -199,8 +199,8 @@ impl Peer {
             opens_channels,
             described,
             checkpoint: Checkpoint::default(),
-            media: Quota::default(),
-            feedback: Quota::default(),
+            media: RateLimiter::default(),
+            feedback: RateLimiter::default(),
             deadline: None,
             scheduled: None,
         })

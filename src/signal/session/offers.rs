@@ -4,9 +4,9 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_model::rate::{RateLimiter, cost};
 use livekit_protocol as proto;
 
-use crate::allowance::{Allowance, cost};
 use crate::config::SessionLimits;
 
 /// Bytes of offers per second that a client may send besides.
@@ -17,7 +17,7 @@ const BURST: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Offers {
-    allowance: Allowance,
+    limiter: RateLimiter,
     per_second: u32,
     waiting: Option<proto::SessionDescription>,
     /// No offer goes to the engine before this time.
@@ -27,7 +27,7 @@ pub(super) struct Offers {
 impl Offers {
     pub(super) const fn new(limits: &SessionLimits) -> Self {
         Self {
-            allowance: Allowance::new(BURST),
+            limiter: RateLimiter::new(BURST),
             per_second: limits.offers_per_second,
             waiting: None,
             held_until: None,
@@ -57,14 +57,14 @@ impl Offers {
         }
         let offer = self.waiting.as_ref()?;
         let cost = cost(1, self.per_second) + cost(offer.sdp.len(), BYTES_PER_SECOND);
-        self.allowance.try_take(now, cost).ok()?;
+        self.limiter.try_take(now, cost).ok()?;
         self.waiting.take()
     }
 
     /// When the offer that waits may go.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.waiting.as_ref()?;
-        self.allowance.opens_at().max(self.held_until)
+        self.limiter.ready_at().max(self.held_until)
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::{Identity, ParticipantSid, TrackSid};
 use flotilla_model::participant::{LeaveReason, Participant};
+use flotilla_model::rate::{RateLimiter, cost};
 use livekit_protocol as proto;
 use prost::Message as _;
 use proto::signal_response::Message;
@@ -19,7 +20,6 @@ use proto::signal_response::Message;
 use super::core::Core;
 use super::live::Live;
 use super::subscribe::send_subscription_permission;
-use crate::allowance::{Allowance, cost};
 use crate::convert;
 use crate::token;
 
@@ -50,7 +50,7 @@ struct Known {
     identity: Identity,
     /// 0: its coming has not been told yet.
     version: u32,
-    updates: Allowance,
+    updates: RateLimiter,
 }
 
 impl Known {
@@ -58,7 +58,7 @@ impl Known {
         Self {
             identity: participant.identity.clone(),
             version,
-            updates: Allowance::new(UPDATES_BURST),
+            updates: RateLimiter::new(UPDATES_BURST),
         }
     }
 }
@@ -220,7 +220,7 @@ impl Live {
             return;
         }
         let known = self.told.known.get(&participant.sid);
-        let due = known.and_then(|known| known.updates.wait(core.now));
+        let due = known.and_then(|known| known.updates.blocked_until(core.now));
         // SDKs wait for an update about their own participant after each change.
         let may_wait = participant.sid != self.me.sid && self.is_visible(participant);
         if let Some(due) = due.filter(|_| may_wait) {
