@@ -78,9 +78,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_checksum_is_read() {
+    fn a_file_without_a_checksum_is_rejected() {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::write(folder.path().join(FILE), "17\n").expect("written");
-        assert_eq!(load(&open(folder.path())).expect("read"), 17);
+        assert!(load(&open(folder.path())).is_err());
     }
 }

@@ -100,8 +100,9 @@ pub enum OpenError {
     },
     /// Written by a version of this program that keeps data differently.
     #[error(
-        "the data folder {} has format {found}, this program reads format {supported}: start it \
-         with the version that wrote it, or update this program",
+        "the data folder {} has format {found}, but this build reads only format {supported}; \
+         the folder was not changed: run the build that wrote it, or start with an empty \
+         cluster.data_dir (see Upgrading in docs/operations.md)",
         path.display()
     )]
     Format {

@@ -19,11 +19,8 @@ use std::path::{Path, PathBuf};
 use crate::disk::Disk;
 use crate::fault::{Damage, OpenError, Problem};
 
-/// The format of the folder. Goes up when an older build could not read it.
-///
-/// Format 1 has no journal; opening such a folder makes one.
-const FORMAT: u64 = 2;
-const FORMAT_BEFORE_JOURNAL: u64 = 1;
+/// The format of the data folder. This build opens no other format.
+pub const FORMAT: u64 = 3;
 
 /// Longest cluster id, in bytes.
 const CLUSTER_LENGTH_MAX: usize = 128;
@@ -35,14 +32,6 @@ pub struct Identity {
     pub cluster: Option<String>,
     /// The node.
     pub node: u64,
-}
-
-/// What the folder says about itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
-    pub(crate) identity: Identity,
-    /// Whether the folder has a journal.
-    pub(crate) journal: bool,
 }
 
 /// The parts of a data folder.
@@ -164,25 +153,44 @@ fn sync_above(layout: &Layout) -> std::io::Result<()> {
     above.try_for_each(|folder| layout.disk.sync_folder(folder))
 }
 
+/// Returns the format of the store at `root` without writing to it, or `None` if it is unreadable.
+#[must_use]
+pub fn stored_format(root: &Path) -> Option<u64> {
+    parse_format(&fs::read_to_string(root.join("identity")).ok()?)
+}
+
+/// Checks that this build can open the data folder at `path`, which has the format `found`.
+///
+/// # Errors
+/// Returns [`OpenError::Format`] for any format other than [`FORMAT`].
+pub fn check_format(path: &Path, found: u64) -> Result<(), OpenError> {
+    if found == FORMAT {
+        return Ok(());
+    }
+    Err(OpenError::Format {
+        path: path.to_owned(),
+        found,
+        supported: FORMAT,
+    })
+}
+
 /// The identity of the folder; `None` when it has none yet.
-pub(crate) fn read(layout: &Layout) -> Result<Option<Known>, OpenError> {
+pub(crate) fn read(layout: &Layout) -> Result<Option<Identity>, OpenError> {
     let path = layout.identity();
     let text = match layout.disk.read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed("cannot read", &path)(error)),
     };
-    parse(&text).map(Some).map_err(|error| match error {
-        Parse::Format(found) => OpenError::Format {
-            path: layout.root.clone(),
-            found,
-            supported: FORMAT,
-        },
-        Parse::Problem(problem) => OpenError::Damaged(Damage {
+    if let Some(found) = parse_format(&text) {
+        check_format(&layout.root, found)?;
+    }
+    parse(&text).map(Some).map_err(|problem| {
+        OpenError::Damaged(Damage {
             record: "identity of the data folder".into(),
             place: path.display().to_string(),
             problem,
-        }),
+        })
     })
 }
 
@@ -261,41 +269,32 @@ pub(crate) fn seal(mut text: String) -> String {
     text
 }
 
-/// The text before its checksum, if it agrees with it. `None` if there is no checksum.
-pub(crate) fn unseal(text: &str) -> Option<Result<&str, Problem>> {
-    let (body, tail) = text.split_at(text.rfind("\ncrc32c ")? + 1);
-    let digits = tail.trim_end().strip_prefix("crc32c ");
-    let Some(expected) = digits.and_then(|hex| u32::from_str_radix(hex, 16).ok()) else {
-        let why = "the checksum is not a hexadecimal number";
-        return Some(Err(Problem::Contents(why.to_owned())));
-    };
+/// Verifies the trailing checksum line and returns the text before it.
+pub(crate) fn unseal(text: &str) -> Result<&str, Problem> {
+    let contents = |why: &str| Problem::Contents(why.to_owned());
+    let (lines, digits) = text
+        .rsplit_once("\ncrc32c ")
+        .ok_or_else(|| contents("no checksum"))?;
+    let expected = u32::from_str_radix(digits.trim_end(), 16)
+        .map_err(|_| contents("the checksum is not a hexadecimal number"))?;
+    let body = &text[..=lines.len()];
     let found = crc32c::crc32c(body.as_bytes());
-    Some(if expected == found {
-        Ok(body)
-    } else {
-        Err(Problem::Checksum { expected, found })
-    })
-}
-
-enum Parse {
-    Format(u64),
-    Problem(Problem),
-}
-
-fn parse(text: &str) -> Result<Known, Parse> {
-    let contents = |why: &str| Parse::Problem(Problem::Contents(why.to_owned()));
-    let mut lines = text.lines();
-    let format = lines
-        .next()
-        .and_then(|line| line.strip_prefix("flotilla-storage "))
-        .and_then(|format| format.parse::<u64>().ok())
-        .ok_or_else(|| contents("the first line is not `flotilla-storage FORMAT`"))?;
-    if ![FORMAT_BEFORE_JOURNAL, FORMAT].contains(&format) {
-        return Err(Parse::Format(format));
+    if expected != found {
+        return Err(Problem::Checksum { expected, found });
     }
-    let body = unseal(text)
-        .ok_or_else(|| contents("no checksum"))?
-        .map_err(Parse::Problem)?;
+    Ok(body)
+}
+
+fn parse_format(text: &str) -> Option<u64> {
+    let first = text.lines().next()?;
+    first.strip_prefix("flotilla-storage ")?.parse().ok()
+}
+
+fn parse(text: &str) -> Result<Identity, Problem> {
+    let contents = |why: &str| Problem::Contents(why.to_owned());
+    parse_format(text)
+        .ok_or_else(|| contents("the first line is not `flotilla-storage FORMAT`"))?;
+    let body = unseal(text)?;
     let mut node = None;
     let mut cluster = None;
     for line in body.lines().skip(1) {
@@ -306,10 +305,7 @@ fn parse(text: &str) -> Result<Known, Parse> {
         }
     }
     let node = node.ok_or_else(|| contents("no node id"))?;
-    Ok(Known {
-        identity: Identity { cluster, node },
-        journal: format > FORMAT_BEFORE_JOURNAL,
-    })
+    Ok(Identity { cluster, node })
 }
 
 #[cfg(test)]
@@ -333,22 +329,8 @@ mod tests {
         for cluster in [None, Some("crc32c harbour".to_owned())] {
             let identity = Identity { cluster, node: 7 };
             write(&layout, &identity).expect("a writable folder");
-            let known = Known {
-                identity,
-                journal: true,
-            };
-            assert_eq!(read(&layout).expect("an intact file"), Some(known));
+            assert_eq!(read(&layout).expect("an intact file"), Some(identity));
         }
-    }
-
-    #[test]
-    fn a_folder_from_before_the_journal_is_known() {
-        let (_folder, layout) = layout();
-        let body = "flotilla-storage 1\nnode 7\n";
-        let crc = crc32c::crc32c(body.as_bytes());
-        fs::write(layout.identity(), format!("{body}crc32c {crc:08x}\n")).expect("a write");
-        let known = read(&layout).expect("an intact file").expect("an identity");
-        assert_eq!((known.identity.node, known.journal), (7, false));
     }
 
     #[test]
@@ -371,12 +353,12 @@ mod tests {
                 ..
             }))
         ));
-        fs::write(layout.identity(), "flotilla-storage 3\nanything\n").expect("a write");
+        fs::write(layout.identity(), "flotilla-storage 4\nanything\n").expect("a write");
         assert!(matches!(
             read(&layout),
             Err(OpenError::Format {
-                found: 3,
-                supported: 2,
+                found: 4,
+                supported: 3,
                 ..
             })
         ));

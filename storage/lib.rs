@@ -45,8 +45,8 @@ use crate::database::Database;
 use crate::disk::Disk;
 use crate::fault::HealthCell;
 pub use crate::fault::{Damage, Fault, Health, OpenError, Problem};
-pub use crate::identity::Identity;
-use crate::identity::{FolderLock, Known, Layout};
+pub use crate::identity::{FORMAT, Identity, check_format, stored_format};
+use crate::identity::{FolderLock, Layout};
 use crate::journal::Journal;
 use crate::keys::GroupId;
 pub use crate::log::LogStore;
@@ -142,33 +142,28 @@ impl Storage {
             disk,
         };
         if !layout.disk.is_simulated() {
+            // Locking writes to the folder, and a folder of another format must stay untouched.
+            check_format(path, stored_format(path).unwrap_or(FORMAT))?;
             handles::reserve();
         }
         let lock = identity::lock(&layout)?;
         let known = identity::read(&layout)?;
         if let Some(known) = &known {
-            identity::check(&layout, &known.identity, &identity)?;
+            identity::check(&layout, known, &identity)?;
         }
         let mut database = Database::open(&layout, known.is_some())?;
-        let has_journal = known.as_ref().is_some_and(|known| known.journal);
-        let (mut journal, writes) = Journal::open(&layout, has_journal)?;
+        let (mut journal, writes) = Journal::open(&layout, known.is_some())?;
         if known.is_none() && !writes.is_empty() {
             let what = "it holds a journal, but the file `identity` is missing";
             return Err(identity::lost(&layout, what));
         }
-        let cluster = known
-            .as_ref()
-            .and_then(|known| known.identity.cluster.clone());
-        let known_now = Known {
-            identity: Identity {
-                cluster: identity.cluster.or(cluster),
-                node: identity.node,
-            },
-            journal: true,
+        let cluster = known.as_ref().and_then(|known| known.cluster.clone());
+        let identity = Identity {
+            cluster: identity.cluster.or(cluster),
+            node: identity.node,
         };
-        if known.as_ref() != Some(&known_now) {
-            // From here on an older build refuses the folder, before the journal has anything.
-            identity::write(&layout, &known_now.identity)?;
+        if known.as_ref() != Some(&identity) {
+            identity::write(&layout, &identity)?;
         }
         // What the last process did not get around to.
         database.store(writes.iter().map(|(key, record)| (key, record.as_deref())))?;
@@ -212,7 +207,7 @@ impl Storage {
             #[cfg(feature = "simulation")]
             here,
             groups: Mutex::default(),
-            identity: Mutex::new(known_now.identity),
+            identity: Mutex::new(identity),
         };
         Ok(Self {
             inner: Arc::new(inner),
@@ -263,12 +258,8 @@ impl Storage {
             Err(error) => return Err(error),
         };
         let text = String::from_utf8(bytes).map_err(|error| damaged(error.to_string()))?;
-        match identity::unseal(&text) {
-            Some(Ok(body)) => Ok(Some(body.to_owned())),
-            Some(Err(problem)) => Err(damaged(problem.to_string())),
-            // Versions before 2026-11-29 wrote no checksum.
-            None => Ok(Some(text)),
-        }
+        let body = identity::unseal(&text).map_err(|problem| damaged(problem.to_string()))?;
+        Ok(Some(body.to_owned()))
     }
 
     /// Writes a small text of whole lines beside the store's own files, durably, in the place of the one before.

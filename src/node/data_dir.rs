@@ -10,12 +10,16 @@ use std::path::{Path, PathBuf};
 
 use flotilla_model::command::Entry;
 use flotilla_model::encoding::decode_entry;
+use flotilla_storage::{FORMAT, OpenError, check_format, stored_format};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 const OWNER: &str = "node.json";
 const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
+const RAFT: &str = "raft";
+/// The last format whose `node.json` had no `format` field.
+const UNMARKED_FORMAT: u64 = 2;
 
 /// Why a data folder cannot be used.
 #[derive(Debug, Error)]
@@ -28,6 +32,9 @@ pub enum DataDirError {
         /// What the system said.
         source: io::Error,
     },
+    /// The folder has a format that this build does not read.
+    #[error(transparent)]
+    Format(#[from] OpenError),
     /// Another cluster's.
     #[error(
         "data folder {path} belongs to cluster `{found}`, the configuration says `{wanted}`: \
@@ -79,6 +86,8 @@ pub enum DataDirError {
 /// Whose folder it is.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 struct Owner {
+    /// The format of the folder. The Raft store takes precedence once it exists.
+    format: Option<u64>,
     cluster: String,
     node: u64,
     /// Nodes to join at, given with `cluster join`.
@@ -100,7 +109,7 @@ impl DataDir {
     /// Opens or creates the folder of this node.
     ///
     /// # Errors
-    /// It belongs to another cluster or node, or cannot be used.
+    /// Fails on I/O errors. Fails without writing if the folder has another format, cluster or node.
     pub fn open(path: &Path, cluster: &str, node: u64) -> Result<Self, DataDirError> {
         create_folder(path).map_err(|source| io_error(path, source))?;
         let file = path.join(OWNER);
@@ -110,6 +119,7 @@ impl DataDir {
                 reason: error.to_string(),
             })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Owner {
+                format: Some(FORMAT),
                 cluster: cluster.to_owned(),
                 node,
                 seeds: Vec::new(),
@@ -117,6 +127,8 @@ impl DataDir {
             },
             Err(source) => return Err(io_error(&file, source)),
         };
+        let format = stored_format(&path.join(RAFT)).or(owner.format);
+        check_format(path, format.unwrap_or(UNMARKED_FORMAT))?;
         if owner.cluster != cluster {
             return Err(DataDirError::OtherCluster {
                 path: path.to_owned(),
@@ -213,7 +225,7 @@ impl DataDir {
     /// Where Raft keeps its data.
     #[must_use]
     pub fn raft(&self) -> PathBuf {
-        self.path.join("raft")
+        self.path.join(RAFT)
     }
 
     /// The cluster's certificate, if it is here.
@@ -289,6 +301,30 @@ mod tests {
         let text = |result: Result<DataDir, DataDirError>| result.expect_err("refused").to_string();
         assert!(text(DataDir::open(&path, "two", 1)).contains("belongs to cluster `one`"));
         assert!(text(DataDir::open(&path, "one", 2)).contains("belongs to node 1"));
+    }
+
+    #[test]
+    fn folder_of_an_older_format_is_rejected_before_any_write() {
+        let owner = (OWNER, r#"{"cluster":"one","node":1}"#);
+        let store = ("raft/identity", "flotilla-storage 2\nnode 1\n");
+        for files in [&[owner, store][..], &[owner], &[store]] {
+            let folder = tempfile::tempdir().expect("folder");
+            let path = folder.path();
+            fs::create_dir(path.join(RAFT)).expect("created");
+            for (name, text) in files {
+                fs::write(path.join(name), text).expect("written");
+            }
+            let error = DataDir::open(path, "one", 1)
+                .expect_err("too old")
+                .to_string();
+            assert!(error.contains("has format 2"), "{error}");
+            assert!(error.contains("empty cluster.data_dir"), "{error}");
+            let count = |path: &Path| fs::read_dir(path).expect("listed").count();
+            assert_eq!(count(path) + count(&path.join(RAFT)), files.len() + 1);
+            for (name, text) in files {
+                assert_eq!(fs::read_to_string(path.join(name)).expect("read"), *text);
+            }
+        }
     }
 
     #[test]

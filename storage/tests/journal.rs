@@ -371,26 +371,18 @@ async fn a_failing_checkpoint_takes_the_store_down_and_loses_nothing() {
     assert!(left.entries.len() as u64 >= acknowledged, "{acknowledged}");
 }
 
-/// A folder of format 1: everything is in the database, and the identity says so.
-#[tokio::test]
-async fn a_folder_from_before_the_journal_opens_and_gets_one() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (storage, mut probe) = open_probe(folder.path());
-    fill(&mut probe, 0..5).await;
-    probe.vote(2).await.expect("a vote");
-    let expected = probe.contents().await.expect("an intact log");
-    drop(probe);
-    storage.close();
-    let body = "flotilla-storage 1\nnode 1\n";
-    let crc = crc32c::crc32c(body.as_bytes());
-    let identity = folder.path().join("identity");
-    fs::write(&identity, format!("{body}crc32c {crc:08x}\n")).expect("a write");
-    fs::remove_dir_all(folder.path().join("journal")).expect("a removal");
-
-    assert_eq!(contents(folder.path()).await, expected);
-    let text = fs::read_to_string(&identity).expect("the file");
-    assert!(text.starts_with("flotilla-storage 2\n"), "{text}");
-    assert_eq!(contents(folder.path()).await, expected);
+#[test]
+fn folder_of_an_older_format_is_rejected_before_any_write() {
+    for format in 1..crate::FORMAT {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let file = folder.path().join("identity");
+        let text = crate::identity::seal(format!("flotilla-storage {format}\nnode 1\n"));
+        fs::write(&file, &text).expect("a write");
+        let error = Storage::open(folder.path(), identity()).expect_err("an older format");
+        assert!(matches!(error, OpenError::Format { found, .. } if found == format));
+        assert_eq!(fs::read_dir(folder.path()).expect("the folder").count(), 1);
+        assert_eq!(fs::read_to_string(&file).expect("the file"), text);
+    }
 }
 
 #[tokio::test]
