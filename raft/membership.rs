@@ -83,12 +83,6 @@ impl Group {
         })
     }
 
-    /// Whether the node at `address` answers that it has no group of this name.
-    pub async fn is_unknown_at(&self, address: &str) -> bool {
-        let hello = self.core.hello(address).await;
-        hello.is_err_and(|status| status.code() == Code::NotFound)
-    }
-
     /// Tells the cluster this node's address, if it is another one than before the restart.
     pub(crate) async fn announce(&self) {
         let core = &self.core;

@@ -96,28 +96,6 @@ impl Consensus for Service {
         ))
     }
 
-    async fn heartbeat(
-        &self,
-        request: Request<proto::AppendRequest>,
-    ) -> Result<Response<proto::AppendResponse>, Status> {
-        let (core, _) = self.addressed(request.metadata())?;
-        let request: AppendEntriesRequest<TypeConfig> = request.into_inner().try_into()?;
-        let previous = request.prev_log_id;
-        let last = request
-            .entries
-            .last()
-            .map(|entry| entry.log_id)
-            .or(previous);
-        let response = core.raft.append_entries(request).await.map_err(fatal)?;
-        let result = match response {
-            openraft::raft::AppendEntriesResponse::Conflict if previous.is_none() => {
-                return Err(Status::internal("conflict with nothing"));
-            }
-            response => response.into_stream_result(previous, last),
-        };
-        Ok(Response::new(append_response(result, &core.leader_contact)))
-    }
-
     async fn vote(
         &self,
         request: Request<proto::VoteRequest>,

@@ -28,8 +28,6 @@ pub struct Peer {
     pub silence: Duration,
     /// Its process has ended.
     pub is_gone: bool,
-    /// It knows how to carry what is meant for others.
-    pub can_carry: bool,
     /// Time there and back.
     pub round_trip: Duration,
 }
@@ -191,7 +189,7 @@ impl Way {
 fn carriers(peers: &BTreeMap<NodeId, Peer>, node: NodeId, suspicious: Duration) -> Vec<NodeId> {
     let mut carriers: Vec<_> = peers
         .iter()
-        .filter(|(id, peer)| **id != node && peer.can_carry && peer.silence < suspicious)
+        .filter(|(id, peer)| **id != node && peer.silence < suspicious)
         .map(|(id, peer)| (peer.round_trip, *id))
         .collect();
     carriers.sort_unstable();

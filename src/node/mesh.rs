@@ -50,16 +50,9 @@ pub mod proto {
 
 pub use proto::frame::Body;
 
-/// Version of what nodes tell each other beside the log: the mesh's messages, what they seal for each
-/// other, relay packets. Rises with what a node of the version before could not pass over; that is then
-/// sent only to nodes that registered it ([`flotilla_model::cluster::Formats`]).
-const VERSION: u8 = 6;
-/// The first version that carries other nodes' packets and connections.
-pub const VERSION_OF_DETOURS: u8 = 2;
-/// The first version that asks for what a participant that moves lacks ([`proto::Wanted`]).
-pub const VERSION_OF_WANTED: u8 = 3;
-/// The first version that marks the end of its answer to that ([`proto::Answered`]).
-pub const VERSION_OF_ANSWERED: u8 = 6;
+/// The version of the protocols between nodes: mesh messages, encrypted payloads and relay packets.
+/// Nodes of different versions reject each other. A new optional field needs no new version.
+pub const VERSION: u8 = 7;
 
 /// This program's version with what it reads of other nodes, as it is registered.
 #[must_use]

@@ -294,7 +294,7 @@ pub async fn enlist(config: &Config, seeds: Vec<String>) -> anyhow::Result<(Stri
         if let Some(own) = own {
             bail!("this data folder belongs to another cluster ({own}): use an empty cluster.data_dir");
         }
-        let seeds = seeds_in_region(config, &group, &enrolled, seeds).await?;
+        let seeds = seeds_in_region(config, &enrolled, seeds);
         data.set_certificate(&pem(&enrolled)?)?;
         if let Some(seeds) = seeds {
             data.set_seeds(seeds)?;

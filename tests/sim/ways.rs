@@ -129,7 +129,6 @@ impl World {
                 let peer = Peer {
                     silence: book.silence(sign, now),
                     is_gone: sign.is_gone(now),
-                    can_carry: true,
                     round_trip: Duration::from_millis(node.0),
                 };
                 (*node, peer)

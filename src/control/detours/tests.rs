@@ -8,7 +8,6 @@ fn peer(silent_ms: u64) -> Peer {
     Peer {
         silence: Duration::from_millis(silent_ms),
         is_gone: false,
-        can_carry: true,
         round_trip: Duration::from_millis(1),
     }
 }
@@ -116,9 +115,8 @@ fn a_node_on_the_way_that_falls_silent_is_not_waited_for() {
 }
 
 #[test]
-fn carriers_are_near_and_new_enough() {
-    let mut all = peers(&[(2, 900), (3, 50), (4, 50), (5, 50)]);
-    all.get_mut(&NodeId(3)).expect("there").can_carry = false;
+fn carriers_are_sorted_by_rtt() {
+    let mut all = peers(&[(2, 900), (4, 50), (5, 50)]);
     all.get_mut(&NodeId(4)).expect("there").round_trip = Duration::from_millis(9);
     let found = carriers(&all, NODE, Duration::from_millis(300));
     assert_eq!(found, [NodeId(5), NodeId(4)]);

@@ -16,7 +16,7 @@ use prometheus::IntGauge;
 use tokio::task::JoinSet;
 use tracing::info;
 
-use crate::mesh::{Looks, Mesh, Signs, VERSION_OF_DETOURS};
+use crate::mesh::{Looks, Mesh, Signs};
 use crate::shard::Shards;
 
 /// Keeps ways round bad links to the nodes of `signs`, until the task is dropped. `bound`: silence that makes a node
@@ -86,11 +86,10 @@ fn peers(group: &Group, mesh: &Mesh, signs: &Signs) -> BTreeMap<NodeId, Peer> {
         .all()
         .iter()
         .filter_map(|(node, sign)| {
-            let record = state.node(*node)?;
+            state.node(*node)?;
             let peer = Peer {
                 silence: signs.silence(sign, now),
                 is_gone: sign.is_gone(now),
-                can_carry: record.formats().mesh >= VERSION_OF_DETOURS,
                 round_trip: health
                     .get(node)
                     .and_then(|health| health.round_trip)

@@ -629,11 +629,10 @@ impl Rooms {
         let at = now.checked_sub(age).unwrap_or(now);
         let log_time = UnixMillis(data.log_time);
         let only = (!data.only.is_empty()).then(|| ParticipantSid(data.only.clone()));
-        let sent_at = match data.revision {
-            // A node of the version before does not say.
-            0 => self.revision,
-            _ if is_remote => self.revision,
-            revision => Revision(revision),
+        let sent_at = if is_remote {
+            self.revision
+        } else {
+            Revision(data.revision)
         };
         let Some(message) = from_proto(data) else {
             self.malformed += 1;

@@ -16,7 +16,7 @@ use flotilla_signal::media::Channel;
 
 use super::rooms::to_proto;
 use super::*;
-use crate::mesh::{Body, Own, software_version};
+use crate::mesh::{Body, Own};
 use crate::session::inbox::Outlet;
 
 mod checkpoints;
@@ -25,9 +25,6 @@ mod keeper;
 mod pace;
 mod questions;
 
-/// The version of nodes that do not ask: they are sent everything, which shows at once what others give.
-const BEFORE: &str = "0.1.0+log5.mesh2";
-
 /// The time of every entry.
 const WALL: UnixMillis = UnixMillis(1000);
 
@@ -35,16 +32,10 @@ struct World {
     hub: Hub,
     state: State,
     requests: u128,
-    /// What nodes register.
-    version: String,
 }
 
 impl World {
     fn new() -> Self {
-        Self::of_version(&software_version())
-    }
-
-    fn of_version(version: &str) -> Self {
         let metrics = Metrics::new(NodeId(1)).expect("no clash");
         let own = Own {
             node: NodeId(1),
@@ -58,7 +49,6 @@ impl World {
             hub: Hub::new(NodeId(1), mesh, metrics),
             state: State::default(),
             requests: 0,
-            version: version.to_owned(),
         };
         for id in [1, 2, 3] {
             world.start(id, id);
@@ -70,7 +60,6 @@ impl World {
     fn start(&mut self, id: u64, boot: u64) -> Arc<Change> {
         self.apply(Command::PutNode(Node {
             boot: BootId(boot),
-            version: self.version.clone(),
             ..fixture::node(id)
         }))
     }
@@ -128,6 +117,22 @@ impl World {
             epoch: participant.epoch,
             home: NodeId(home),
         }
+    }
+
+    /// Delivers to `rooms` the replay request of a participant's new home, which has no messages.
+    fn request_replay(&self, rooms: &mut Rooms, now: Instant, identity: &str, previous_home: u64) {
+        let participant = self.participant(identity);
+        let request = crate::mesh::proto::Wanted {
+            room: "r".into(),
+            sid: participant.sid.to_string(),
+            identity: identity.into(),
+            former: previous_home,
+            revision: self.state.revision.0,
+            ..Default::default()
+        };
+        let (from, body) = (participant.home, Body::Wanted(request));
+        let boot = self.state.nodes[&from].boot;
+        rooms.receive(now, Inbound { from, boot, body });
     }
 
     fn send(&self, from: &str, sequence: u32, to: &[&str]) {
@@ -237,7 +242,7 @@ async fn a_room_of_people_who_have_just_come_says_nothing_of_what_was_passed_on(
 #[tokio::test]
 async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
     let mut rooms = Rooms::new(NodeId(1), Arc::default());
-    let mut world = World::of_version(BEFORE);
+    let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
     let moves = vec![world.to("bert", 2)];
@@ -290,6 +295,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
     );
     let last = world.state.revision;
     rooms.pass_on(now, WALL, &change(last, second.events));
+    world.request_replay(&mut rooms, now, "bert", 2);
     assert_eq!(
         sent(&mut rooms),
         [(NodeId(3), 5, last.0, "PA_bert".to_owned())]
@@ -668,23 +674,6 @@ async fn a_new_home_asks_for_what_it_lacks() {
         // The former home gives what it has, too: it cannot know whether anna's still answers.
         assert_eq!(data_sent(&mut three), [to_ben(3)]);
     }
-}
-
-#[tokio::test]
-async fn homes_of_the_version_before_are_sent_all() {
-    let now = Instant::now();
-    let mut world = World::of_version(BEFORE);
-    for name in ["anna", "ben", "cleo"] {
-        let _ = world.join(name);
-    }
-    let moves = vec![world.to("ben", 3), world.to("cleo", 2)];
-    world.apply(Command::Rehome { moves });
-    let [mut one, mut two] = [1, 2].map(|id| world.rooms_at(NodeId(id)));
-    say(&mut one, now, message("anna", 1, &[]));
-    one.take_outgoing();
-    ben_moves(&mut world, now, 2, [&mut one, &mut two]);
-    assert_eq!(data_sent(&mut one), [(NodeId(2), 1, "PA_ben".to_owned())]);
-    assert!(two.take_outgoing().is_empty(), "they would not understand");
 }
 
 /// The sender's home is lost with what it had not answered: whoever has its messages is asked.

@@ -12,9 +12,9 @@ use flotilla_model::id::{BootId, NodeId, Region};
 use flotilla_raft::{Channels, Lane};
 use thiserror::Error;
 
-use super::Mesh;
 use super::proto::mesh_client::MeshClient;
 use super::proto::{EnrollReply, EnrollRequest};
+use super::{Mesh, VERSION};
 use crate::clock::wall_clock_ms;
 use crate::secret;
 
@@ -26,6 +26,19 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 /// Why a node is not let in. The text reaches its operator.
 #[derive(Debug, Error)]
 pub enum Refusal {
+    /// The two nodes have different mesh versions.
+    #[error(
+        "incompatible builds: the connecting node has mesh version {}, the cluster has {}: run the same \
+         build on all nodes (see Upgrading in docs/operations.md)",
+        version_text(*caller),
+        version_text(*cluster)
+    )]
+    MeshVersion {
+        /// The version of the connecting node.
+        caller: u32,
+        /// The version of the node that accepted the connection.
+        cluster: u32,
+    },
     /// Another cluster's name.
     #[error(
         "the cluster here is called `{here}`, not `{asked}`: check cluster.name and the address"
@@ -126,6 +139,7 @@ impl Doorkeeper {
     /// # Errors
     /// The first reason found not to let the node in.
     pub fn enroll(&self, request: EnrollRequest) -> Result<EnrollReply, Refusal> {
+        check_mesh_version(request.mesh_version, VERSION.into())?;
         let now = wall_clock_ms();
         if request.cluster != self.cluster {
             return Err(Refusal::OtherName {
@@ -146,10 +160,7 @@ impl Doorkeeper {
         }
         let state = (self.state)();
         check_formats(&request.version, &state)?;
-        let region = match request.region.as_str() {
-            "" => self.region.clone(),
-            named => named.into(),
-        };
+        let region = Region::from(request.region.as_str());
         let node = NodeId(request.node);
         if let Some(known) = state.node(node).filter(|known| known.region != region) {
             return Err(Refusal::OtherRegion {
@@ -173,6 +184,7 @@ impl Doorkeeper {
             sealed_certificate: self.sealed_certificate.clone().into(),
             wall_clock_ms: now,
             members,
+            mesh_version: VERSION.into(),
             region: self.region.to_string(),
         })
     }
@@ -207,6 +219,22 @@ fn check_formats(version: &str, state: &State) -> Result<(), Refusal> {
         return Err(Refusal::TooOld { needed, reads });
     }
     Ok(())
+}
+
+/// Checks that a connecting node has the cluster's mesh version.
+pub(super) fn check_mesh_version(caller: u32, cluster: u32) -> Result<(), Refusal> {
+    if caller != cluster {
+        return Err(Refusal::MeshVersion { caller, cluster });
+    }
+    Ok(())
+}
+
+/// Formats a mesh version. Builds before version 7 send none, which protobuf reads as 0.
+fn version_text(version: u32) -> String {
+    match version {
+        0 => "6 or older".to_owned(),
+        _ => version.to_string(),
+    }
 }
 
 fn check_clock(theirs: u64, ours: u64, skew_max: Duration) -> Result<(), Refusal> {
@@ -258,7 +286,7 @@ pub struct Enrolled {
     pub members: Vec<String>,
     /// The seed that answered.
     pub seed: String,
-    /// Its region; empty if its version knows no regions.
+    /// The seed's region.
     pub region: String,
 }
 
@@ -297,6 +325,10 @@ pub async fn enroll(
             }
             Ok(Ok(reply)) => {
                 let reply = reply.into_inner();
+                if let Err(refusal) = check_mesh_version(VERSION.into(), reply.mesh_version) {
+                    let (seed, reason) = (seed.clone(), refusal.to_string());
+                    return Err(EnrollError::Refused { seed, reason });
+                }
                 let certificate = secret::open(secret, &reply.sealed_certificate)
                     .ok_or_else(|| EnrollError::Sealed { seed: seed.clone() })?;
                 return Ok(Enrolled {

@@ -204,6 +204,7 @@ impl LinkTask {
             .map_err(|error| error.to_string())?;
         let (requests, outgoing) = mpsc::channel(STREAM_QUEUE);
         let hello = Hello {
+            mesh_version: super::VERSION.into(),
             node: self.own.node.0,
             boot: self.own.boot.0,
             cluster_id: self.own.cluster_id.clone(),

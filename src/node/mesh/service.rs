@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use super::enroll::Doorkeeper;
+use super::enroll::{Doorkeeper, check_mesh_version};
 use super::proto::mesh_server::Mesh;
 use super::proto::{
     Acknowledgement, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
@@ -116,6 +116,10 @@ impl Shared {
 
     fn check(&self, hello: &Hello) -> Result<(), Status> {
         let own = &self.config.own;
+        if let Err(refusal) = check_mesh_version(hello.mesh_version, super::VERSION.into()) {
+            warn!(peer = hello.node, %refusal, "mesh link rejected");
+            return Err(Status::failed_precondition(refusal.to_string()));
+        }
         if hello.cluster_id != own.cluster_id {
             return Err(Status::failed_precondition(
                 "this node belongs to another cluster",

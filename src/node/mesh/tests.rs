@@ -383,7 +383,7 @@ async fn a_reply_asks_for_confirmation_only_if_the_caller_offers_it() {
         });
         reply.map(|reply| reply.own_token.is_some())
     };
-    assert_eq!(asks(false, None), Some(false), "as an older node pings");
+    assert_eq!(asks(false, None), Some(false), "a plain ping");
     assert_eq!(asks(true, None), Some(true));
     assert_eq!(asks(false, Some(0)), None, "a confirmation gets no reply");
     assert_eq!(asks(false, Some(u64::MAX)), None);
@@ -426,7 +426,8 @@ async fn a_port_that_takes_connections_but_never_answers_is_silent_not_gone() {
 
 fn request() -> EnrollRequest {
     EnrollRequest {
-        region: String::new(),
+        mesh_version: VERSION.into(),
+        region: "here".into(),
         cluster: "test".into(),
         node: 3,
         boot: 300,
@@ -484,4 +485,31 @@ async fn without_an_answer_it_says_whom_it_asked() {
         .expect_err("nobody there");
     assert!(matches!(error, EnrollError::Unreachable { .. }));
     assert!(error.to_string().contains("127.0.0.1:1"), "{error}");
+}
+
+#[tokio::test]
+async fn node_of_an_older_mesh_version_can_neither_enroll_nor_link() {
+    let side = Side::new(2).await;
+    let expected = format!("mesh version 6 or older, the cluster has {VERSION}: run the same");
+    let (channels, seeds) = (channels(SECRET), [side.address.clone()]);
+    let old = EnrollRequest {
+        mesh_version: 0,
+        ..request()
+    };
+    let result = enroll::enroll(&channels, SECRET, &seeds, &old).await;
+    let error = result.expect_err("enrollment is rejected").to_string();
+    assert!(error.contains(&expected), "{error}");
+
+    let hello = proto::Hello {
+        node: 3,
+        cluster_id: "C_1".into(),
+        ..proto::Hello::default()
+    };
+    let message = Some(proto::link_request::Message::Hello(hello));
+    let channel = channels.get(&side.address, flotilla_raft::Lane::Mesh);
+    let status = MeshClient::new(channel.expect("a valid address"))
+        .link(tokio_stream::once(proto::LinkRequest { message }))
+        .await
+        .expect_err("the link is rejected");
+    assert!(status.message().contains(&expected), "{status}");
 }

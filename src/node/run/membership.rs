@@ -70,7 +70,7 @@ impl Membership<'_> {
             );
         }
         let enrolled = self.enroll_patiently(&seeds).await?;
-        let Some(seeds) = seeds_in_region(self.config, self.group, &enrolled, seeds).await? else {
+        let Some(seeds) = seeds_in_region(self.config, &enrolled, seeds) else {
             bail!(
                 "the cluster has no region `{}`: correct cluster.region, or found the region with \
                  `flotilla cluster join --peer HOST:PORT`",
@@ -227,33 +227,20 @@ pub(super) fn pem(enrolled: &Enrolled) -> anyhow::Result<String> {
 }
 
 /// Where this node joins its region's group; `None` if the region has to be founded.
-pub(super) async fn seeds_in_region(
+pub(super) fn seeds_in_region(
     config: &Config,
-    group: &Group,
     enrolled: &Enrolled,
     seeds: Vec<String>,
-) -> anyhow::Result<Option<Vec<String>>> {
-    let Enrolled {
-        seed,
-        region,
-        members,
-        ..
-    } = enrolled;
-    if region.is_empty() && group.is_unknown_at(seed).await {
-        bail!(
-            "{seed} is not in region `{}`, and its version knows only one region: correct cluster.region, \
-             or upgrade all nodes first",
-            config.region
-        );
+) -> Option<Vec<String>> {
+    if enrolled.region == config.region {
+        return Some(seeds);
     }
-    if region.is_empty() || *region == config.region {
-        return Ok(Some(seeds));
-    }
-    Ok((!members.is_empty()).then(|| members.clone()))
+    (!enrolled.members.is_empty()).then(|| enrolled.members.clone())
 }
 
 pub(super) fn enroll_request(config: &Config, address: &str) -> EnrollRequest {
     EnrollRequest {
+        mesh_version: crate::mesh::VERSION.into(),
         cluster: config.cluster.name.clone(),
         node: config.node_id,
         region: config.region.clone(),

@@ -5,8 +5,7 @@
 //!       ▲                        │ too much, or little again
 //!       └──────── Pace ◄─────────┘ the sender's window stays closed until Pace says "go on", or until FORGET
 //! ```
-//! Readers on the sender's own node hold the shares of its messages themselves. Nodes of earlier
-//! versions ignore `Pace`: their senders wait for readers on their own node only.
+//! Readers on the sender's own node hold the shares of its messages themselves.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
-use flotilla_model::cluster::Formats;
 use flotilla_model::id::{
     BootId, Identity, NodeId, ParticipantSid, Revision, RoomName, UnixMillis,
 };
@@ -22,7 +21,7 @@ use flotilla_signal::data::{Cache, Sent};
 use tracing::trace;
 
 use super::{LocalSession, Outgoing, Rooms, to_proto};
-use crate::mesh::{Body, VERSION_OF_ANSWERED, VERSION_OF_WANTED, proto};
+use crate::mesh::{Body, proto};
 use crate::session::inbox::Message;
 
 /// Runs of numbers that are told of each sender and cache, at most, when others are asked for the rest. What is not told is
@@ -169,10 +168,8 @@ impl Rooms {
         local
             .moved
             .insert(moved.identity.clone(), (moved.sid.clone(), now));
-        if is_here || !asks(&self.state, moved.home) {
-            self.replay_kept(now, name, moved, former, None);
-        }
         if is_here {
+            self.replay_kept(now, name, moved, former, None);
             let local = self.rooms.get_mut(name);
             let session = local.and_then(|local| local.sessions.get_mut(&moved.sid));
             if let Some(session) = session {
@@ -201,7 +198,7 @@ impl Rooms {
             return;
         };
         let is_here = moved.home == self.node;
-        let gives_all = is_here || (has.is_some() && former == self.node);
+        let gives_all = is_here || former == self.node;
         let rejoined = local.rejoined.get(&moved.sid).copied();
         let is_due = |sent: &Sent| {
             let message = &sent.message;
@@ -282,13 +279,11 @@ impl Rooms {
                 Why::Back(back) => *node == back,
                 Why::Moved(_) | Why::Lost(_) => *node != self.node,
             };
-            if is_meant && !record.state.is_lost() && asks(&self.state, *node) {
+            if is_meant && !record.state.is_lost() {
                 let body = Body::Wanted(wanted.clone());
                 let outgoing = Outgoing::new(&self.state, *node, body, true);
                 self.outgoing.push(outgoing);
-                if let Some(session) = &mut session
-                    && record.formats().mesh >= VERSION_OF_ANSWERED
-                {
+                if let Some(session) = &mut session {
                     let question = (record.boot, wanted.question);
                     session.change_questions(|open| open.extend([(*node, question)]));
                 }
@@ -309,14 +304,13 @@ impl Rooms {
             let has = Runs::of(&wanted.has);
             self.replay_kept(now, &name, moved, NodeId(wanted.former), Some(&has));
         }
-        if wanted.question != 0 {
-            let end = Body::Answered(proto::Answered {
-                room: wanted.room,
-                sid: wanted.sid,
-                question: wanted.question,
-            });
-            self.outgoing.push(Outgoing::new(&state, from, end, true));
-        }
+
+        let end = Body::Answered(proto::Answered {
+            room: wanted.room,
+            sid: wanted.sid,
+            question: wanted.question,
+        });
+        self.outgoing.push(Outgoing::new(&state, from, end, true));
     }
 
     /// Whoever joined or moved in a gap of the feed gets what is kept for them, as without the gap.
@@ -366,11 +360,8 @@ impl Rooms {
         }
         self.keep_elsewhere(now, node, before);
         for (name, moved) in self.recently_moved(now) {
-            let is_here = moved.home == self.node;
-            if is_here || !asks(&state, moved.home) {
+            if moved.home == self.node {
                 self.replay_of(now, &name, &moved, (node, known.boot));
-            }
-            if is_here {
                 self.ask(&name, &moved, Why::Lost(node));
             }
         }
@@ -512,12 +503,6 @@ fn is_for(sent: &Sent, to: &Participant, rejoined: Option<Instant>) -> bool {
 /// How long ago a time of the log is, by this node's clock.
 pub(super) fn age(wall: UnixMillis, at: UnixMillis) -> Duration {
     Duration::from_millis(wall.0.saturating_sub(at.0))
-}
-
-/// Whether a node asks for what its participants lack. Others are sent all of it.
-fn asks(state: &State, node: NodeId) -> bool {
-    let record = state.node(node);
-    record.is_some_and(|record| Formats::of(&record.version).mesh >= VERSION_OF_WANTED)
 }
 
 /// The start of a node that the state knows.

@@ -34,7 +34,7 @@ async fn a_joiner_gets_what_was_sent_since_its_join_and_nothing_older() {
 
 #[tokio::test]
 async fn a_new_client_under_an_old_sid_never_gets_the_former_clients_messages() {
-    let mut world = World::of_version(BEFORE);
+    let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(fixture::join("r", "ben", 2));
     let (mut rooms, now) = after_three_messages(&world);
@@ -44,12 +44,13 @@ async fn a_new_client_under_an_old_sid_never_gets_the_former_clients_messages() 
 
     let moves = vec![world.to("ben", 2)];
     rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    world.request_replay(&mut rooms, now, "ben", 3);
     assert_eq!(numbers(&mut rooms), [3], "also when it moves");
 }
 
 #[tokio::test]
 async fn a_participant_that_moves_gets_nothing_from_before_its_join() {
-    let mut world = World::of_version(BEFORE);
+    let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(fixture::join("r", "ben", 2));
     let (mut rooms, now) = (world.rooms_at(NodeId(1)), Instant::now());
@@ -69,5 +70,6 @@ async fn a_participant_that_moves_gets_nothing_from_before_its_join() {
     rooms.take_outgoing();
     let moves = vec![world.to("ben", 3)];
     rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    world.request_replay(&mut rooms, now, "ben", 2);
     assert_eq!(numbers(&mut rooms), [2]);
 }

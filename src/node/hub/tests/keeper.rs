@@ -6,7 +6,7 @@ use crate::receipt::Receipt;
 /// Everybody is at node 1, which dies with what is on its way to its clients.
 #[tokio::test]
 async fn a_room_on_one_node_has_a_keeper() {
-    let mut world = World::of_version(BEFORE);
+    let mut world = World::new();
     let _anna = world.join("anna");
     let keeper = world.state.successor(world.participant("anna"));
     let keeper = keeper.expect("two others serve");
@@ -48,6 +48,7 @@ async fn a_room_on_one_node_has_a_keeper() {
     });
     kept.pass_on(now, WALL, &change);
     let home = world.participant(other).home;
+    world.request_replay(&mut kept, now, other, 1);
     let again = data_sent(&mut kept);
     assert!(
         again.contains(&(home, 2, format!("PA_{other}"))),
@@ -58,6 +59,7 @@ async fn a_room_on_one_node_has_a_keeper() {
     kept.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     let moves = vec![world.to(other, home.0)];
     kept.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    world.request_replay(&mut kept, now, other, keeper.0);
     assert_eq!(data_sent(&mut kept), [], "it is too old");
 }
 
@@ -65,7 +67,7 @@ async fn a_room_on_one_node_has_a_keeper() {
 /// another node, if who had it is gone.
 #[tokio::test]
 async fn what_was_sent_again_is_kept_for_who_moves_on() {
-    let mut world = World::of_version(BEFORE);
+    let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
     let _cleo = world.join("cleo");
@@ -88,11 +90,13 @@ async fn what_was_sent_again_is_kept_for_who_moves_on() {
     let boot = world.state.nodes[&NodeId(3)].boot.0 + 100;
     let moves = vec![world.to("cleo", 3)];
     rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    world.request_replay(&mut rooms, now, "cleo", 1);
     assert_eq!(data_sent(&mut rooms), [], "who sent it has it still");
     rooms.pass_on(now, WALL, &world.start(3, boot));
     data_sent(&mut rooms);
     let moves = vec![world.to("bert", 3)];
     rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
+    world.request_replay(&mut rooms, now, "bert", 2);
     let only = || "PA_bert".to_owned();
     assert_eq!(
         data_sent(&mut rooms),
@@ -103,7 +107,7 @@ async fn what_was_sent_again_is_kept_for_who_moves_on() {
 /// The other home of a room dies: what was sent to it while nobody knew is kept by another node.
 #[tokio::test]
 async fn a_room_that_loses_its_other_home_has_a_keeper() {
-    let mut world = World::of_version(BEFORE);
+    let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
     let keeper = world.state.successor(world.participant("anna"));
@@ -128,6 +132,9 @@ async fn a_room_that_loses_its_other_home_has_a_keeper() {
         cause: LossCause::Crashed,
     });
     rooms.pass_on(now, WALL, &change);
+    if lost != Some(NodeId(1)) {
+        world.request_replay(&mut rooms, now, "bert", other);
+    }
     let sent = data_sent(&mut rooms);
     if lost == Some(NodeId(1)) {
         assert!(

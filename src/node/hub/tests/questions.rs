@@ -122,15 +122,3 @@ async fn a_late_message_of_a_lost_node_reaches_a_session_that_has_just_moved_her
     answer(1, &mut one, &mut two);
     assert_eq!(got(&mut ben), [Got::Pending(true), Got::Data(1)]);
 }
-
-#[tokio::test]
-async fn no_session_waits_for_nodes_that_do_not_end_their_answers() {
-    let mut world = World::of_version("0.1.0+log8.mesh5");
-    let _ = world.join("ben");
-    let [mut one, mut two] = [1, 2].map(|id| world.rooms_at(NodeId(id)));
-    let mut ben = adopt_ben(&mut two);
-    ben_moves(&mut world, Instant::now(), 2, [&mut one, &mut two]);
-    let asked = ask(2, &mut two, &mut [(1, &mut one)]);
-    assert_eq!(asked, [NodeId(1), NodeId(3)]);
-    assert_eq!(got(&mut ben), []);
-}

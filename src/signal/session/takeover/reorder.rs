@@ -18,8 +18,7 @@ use crate::data::DataOut;
 use crate::session::core::Core;
 use crate::session::live::Live;
 
-/// Messages wait for older ones at least this long after a takeover. Nodes of older versions do not say when their
-/// answer ends, and a lost node's last messages come unasked.
+/// Minimum reordering time after a takeover. A lost node's last messages arrive without a replay request.
 const SETTLES: Duration = Duration::from_millis(700);
 /// The same at most, while a node has not answered. Rises: more is saved where nodes are slow, and what follows a
 /// message for others comes later.
