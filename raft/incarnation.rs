@@ -16,14 +16,14 @@ pub(crate) fn load(storage: &Storage) -> Result<u64, StartError> {
         path: FILE.to_owned(),
         error,
     };
-    match storage.note(FILE).map_err(failed)? {
+    match storage.read_metadata(FILE).map_err(failed)? {
         Some(text) => text
             .trim()
             .parse()
             .map_err(|_| failed(std::io::Error::new(ErrorKind::InvalidData, "not a number"))),
         None => {
             let drawn = rand::random_range(1..=u64::MAX);
-            let noted = storage.set_note(FILE, &format!("{drawn}\n"));
+            let noted = storage.write_metadata(FILE, &format!("{drawn}\n"));
             noted.map_err(failed)?;
             Ok(drawn)
         }

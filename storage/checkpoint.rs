@@ -1,14 +1,13 @@
-//! What is in the journal and not yet in the database, and the thread that moves it there.
+//! Checkpoints, which copy journaled writes into the database on a background thread.
 //!
 //! ```text
 //! writer ──► active ──(a journal file is full)──► frozen ──► checkpoint thread ──► sled, fdatasync
-//!               └─────(it takes much memory)──────┘
+//!               └─────(memtable size limit)───────┘
 //! ```
-//! The writer thread owns a [`Backlog`]. Writes of durable batches gather in its active part, later
-//! ones over earlier ones. When a journal file is full, the active part is frozen and handed to the
-//! thread, which alone writes the database; once that is done, the journal's other file may be
-//! started over. So the database is always a few seconds behind, never on the way of a commit, and a
-//! record that was replaced or purged meanwhile never gets there.
+//! The writer thread owns a [`Backlog`], whose active memtable holds the latest durable write per
+//! key. When a journal file is full, the writer freezes the memtable and sends it to the checkpoint
+//! thread. Once the checkpoint completes, the journal may reuse that file. The database thus stays
+//! off the commit path, and never receives records that were already replaced or purged.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,57 +18,58 @@ use std::thread::JoinHandle;
 use sled::IVec;
 
 use crate::database::{self, Database, Write, panic_text};
-use crate::fault::{Fault, HealthCell};
+use crate::fault::{HealthCell, StoreError};
 use crate::keys::GroupId;
 use crate::tree::Tree;
 
-/// Commits that may pass, under simulation, before a part reaches the database: fewer than this.
+/// Exclusive upper bound on the number of commits that a simulated checkpoint takes.
 #[cfg(feature = "simulation")]
-const PATIENCE: u64 = 12;
+const SIMULATED_DELAY_MAX: u64 = 12;
 
-/// Bytes in the active part at which it is frozen before a journal file is full. Above what the usual
-/// small commits gather until then, since a file that is full has to wait for the part before.
+/// Memtable size that triggers an early checkpoint, in bytes. Small commits fill a journal file
+/// first, so rotation rarely waits for an early checkpoint.
 const ACTIVE_BYTES: usize = 8 << 20;
 
 /// Writes by key; `None` deletes.
-type Writes = BTreeMap<IVec, Option<Vec<u8>>>;
+type Memtable = BTreeMap<IVec, Option<Vec<u8>>>;
 
-/// What the database does not have yet.
+/// Writes that are durable in the journal but not yet in the database.
 pub(crate) struct Backlog {
-    active: Writes,
-    /// Bytes that have been added to it, those that others replaced included.
+    active: Memtable,
+    /// Bytes added to `active`, including overwritten records.
     active_bytes: usize,
     frozen: Option<Frozen>,
     tree: Tree,
-    hands: Hands,
+    executor: Executor,
 }
 
-/// Who writes the database.
-enum Hands {
-    /// A thread of its own.
+/// Executes checkpoints.
+enum Executor {
+    /// A dedicated checkpoint thread.
     Thread {
-        work: Option<SyncSender<Arc<Writes>>>,
-        outcomes: Receiver<Result<(), Fault>>,
+        work: Option<SyncSender<Arc<Memtable>>>,
+        outcomes: Receiver<Result<(), StoreError>>,
         thread: Option<JoinHandle<()>>,
     },
-    /// Under simulation: whoever harvests, but not at once.
+    /// Under simulation, [`Backlog::poll_checkpoint`] writes the database itself after a random
+    /// delay.
     #[cfg(feature = "simulation")]
-    Harvester {
+    Inline {
         database: Database,
         disk: crate::simulation::SimulatedDisk,
-        /// Times to look in vain before the work is done.
-        patience: u64,
+        /// Number of polls until the checkpoint completes.
+        polls_left: u64,
     },
 }
 
 struct Frozen {
-    writes: Arc<Writes>,
-    mark: Mark,
+    writes: Arc<Memtable>,
+    mark: CheckpointMark,
 }
 
-/// Where everything stood when a part was frozen.
+/// The journal and log positions that a checkpoint covers.
 #[derive(Debug, Default)]
-pub(crate) struct Mark {
+pub(crate) struct CheckpointMark {
     /// Number of the journal's next record.
     pub(crate) journal: u64,
     /// Per group, the index after its last entry.
@@ -77,20 +77,20 @@ pub(crate) struct Mark {
 }
 
 impl Backlog {
-    /// Starts the thread.
+    /// Creates a backlog and spawns its checkpoint thread.
     pub(crate) fn start(database: Database, health: Arc<HealthCell>) -> std::io::Result<Self> {
         let tree = database.reader();
-        let (work, parts) = sync_channel(1);
+        let (work, memtables) = sync_channel(1);
         let (report, outcomes) = sync_channel(1);
         let thread = std::thread::Builder::new()
             .name("storage-checkpoint".into())
-            .spawn(move || run(database, &parts, &report, &health))?;
+            .spawn(move || run(database, &memtables, &report, &health))?;
         Ok(Self {
-            active: Writes::new(),
+            active: Memtable::new(),
             active_bytes: 0,
             frozen: None,
             tree,
-            hands: Hands::Thread {
+            executor: Executor::Thread {
                 work: Some(work),
                 outcomes,
                 thread: Some(thread),
@@ -98,23 +98,23 @@ impl Backlog {
         })
     }
 
-    /// One whose work is done by whoever asks for it, on a simulated disk.
+    /// Creates a backlog that runs checkpoints inline, on a simulated disk.
     #[cfg(feature = "simulation")]
     pub(crate) fn simulated(database: Database, disk: crate::simulation::SimulatedDisk) -> Self {
         Self {
-            active: Writes::new(),
+            active: Memtable::new(),
             active_bytes: 0,
             frozen: None,
             tree: database.reader(),
-            hands: Hands::Harvester {
+            executor: Executor::Inline {
                 database,
                 disk,
-                patience: 0,
+                polls_left: 0,
             },
         }
     }
 
-    /// Takes over writes that the journal has.
+    /// Adds journaled writes to the active memtable.
     pub(crate) fn add(&mut self, writes: impl IntoIterator<Item = Write>) {
         let bytes = &mut self.active_bytes;
         self.active
@@ -123,18 +123,18 @@ impl Backlog {
             }));
     }
 
-    /// Whether the active part should be frozen now, to free its memory.
+    /// Returns whether the active memtable is large enough to freeze and no checkpoint is running.
     pub(crate) fn is_due(&self) -> bool {
         self.active_bytes >= ACTIVE_BYTES && self.frozen.is_none()
     }
 
-    /// Whether the database has everything.
+    /// Returns whether all writes have reached the database.
     pub(crate) fn is_empty(&self) -> bool {
         self.active.is_empty() && self.frozen.is_none()
     }
 
-    /// The record under a key, as it will be in the database.
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<IVec>, Fault> {
+    /// Returns the latest record for `key`, from the memtables or the database.
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<IVec>, StoreError> {
         let frozen = self.frozen.as_ref().map(|frozen| &*frozen.writes);
         for writes in [Some(&self.active), frozen].into_iter().flatten() {
             if let Some(record) = writes.get(key) {
@@ -144,26 +144,28 @@ impl Backlog {
         database::read(&self.tree, key)
     }
 
-    /// Hands the active part to the thread. The last part has to be [harvested](Self::harvest).
-    pub(crate) fn freeze(&mut self, mark: Mark) {
-        assert!(self.frozen.is_none(), "one part at a time");
+    /// Freezes the active memtable and starts a checkpoint. Panics if one is already running.
+    pub(crate) fn freeze(&mut self, mark: CheckpointMark) {
+        assert!(self.frozen.is_none(), "only one checkpoint runs at a time");
         let writes = Arc::new(std::mem::take(&mut self.active));
         self.active_bytes = 0;
-        match &mut self.hands {
-            Hands::Thread { work, .. } => {
+        match &mut self.executor {
+            Executor::Thread { work, .. } => {
                 if let Some(work) = work {
-                    // The thread is gone only after a failure that its outcome reports.
+                    // Sending fails only after a checkpoint error, which `outcomes` reports.
                     let _ = work.send(Arc::clone(&writes));
                 }
             }
             #[cfg(feature = "simulation")]
-            Hands::Harvester { disk, patience, .. } => *patience = disk.draw(PATIENCE),
+            Executor::Inline {
+                disk, polls_left, ..
+            } => *polls_left = disk.draw(SIMULATED_DELAY_MAX),
         }
         self.frozen = Some(Frozen { writes, mark });
     }
 
-    /// Entries from an index on are gone, and so whoever reads must not look for them in the
-    /// database, whatever the part under way puts there.
+    /// Records a log truncation at index `from`, so that readers ignore stale entries of the
+    /// running checkpoint.
     pub(crate) fn truncated(&mut self, group: GroupId, from: u64) {
         if let Some(frozen) = &mut self.frozen
             && let Some(next) = frozen.mark.next.get_mut(&group)
@@ -172,15 +174,18 @@ impl Backlog {
         }
     }
 
-    /// The mark of a part that has reached the database, if one has by now or, with `wait`, as soon
-    /// as it has.
-    pub(crate) fn harvest(&mut self, wait: bool) -> Result<Option<Mark>, Fault> {
+    /// Returns the running checkpoint's mark if it has completed. With `wait`, blocks until it
+    /// completes.
+    pub(crate) fn poll_checkpoint(
+        &mut self,
+        wait: bool,
+    ) -> Result<Option<CheckpointMark>, StoreError> {
         if self.frozen.is_none() {
             return Ok(None);
         }
-        match &mut self.hands {
-            Hands::Thread { outcomes, .. } => {
-                let gone = || Fault::Failed("the checkpoint thread is gone".into());
+        match &mut self.executor {
+            Executor::Thread { outcomes, .. } => {
+                let gone = || StoreError::Failed("the checkpoint thread has exited".into());
                 let outcome = if wait {
                     outcomes.recv().map_err(|_| gone())?
                 } else {
@@ -193,11 +198,13 @@ impl Backlog {
                 outcome?;
             }
             #[cfg(feature = "simulation")]
-            Hands::Harvester {
-                database, patience, ..
+            Executor::Inline {
+                database,
+                polls_left,
+                ..
             } => {
-                if *patience > 0 && !wait {
-                    *patience -= 1;
+                if *polls_left > 0 && !wait {
+                    *polls_left -= 1;
                     return Ok(None);
                 }
                 if let Some(frozen) = &self.frozen {
@@ -212,35 +219,35 @@ impl Backlog {
 
 impl Drop for Backlog {
     fn drop(&mut self) {
-        match &mut self.hands {
-            Hands::Thread { work, thread, .. } => {
+        match &mut self.executor {
+            Executor::Thread { work, thread, .. } => {
                 *work = None;
                 if let Some(thread) = thread.take()
                     && thread.join().is_err()
                 {
-                    tracing::error!("the checkpoint thread ended in a panic");
+                    tracing::error!("the checkpoint thread panicked");
                 }
             }
             #[cfg(feature = "simulation")]
-            Hands::Harvester { .. } => {}
+            Executor::Inline { .. } => {}
         }
     }
 }
 
 fn run(
     mut database: Database,
-    parts: &Receiver<Arc<Writes>>,
-    report: &SyncSender<Result<(), Fault>>,
+    memtables: &Receiver<Arc<Memtable>>,
+    report: &SyncSender<Result<(), StoreError>>,
     health: &HealthCell,
 ) {
-    while let Ok(writes) = parts.recv() {
+    while let Ok(writes) = memtables.recv() {
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             let writes = writes.iter();
             database.store(writes.map(|(key, record)| (key, record.as_deref())))
         }))
         .unwrap_or_else(|panic| {
             let why = format!("the checkpoint panicked: {}", panic_text(&*panic));
-            Err(Fault::Failed(why.into()))
+            Err(StoreError::Failed(why.into()))
         });
         drop(writes);
         if let Err(fault) = &outcome {
@@ -261,7 +268,7 @@ mod tests {
     use crate::identity::Layout;
 
     #[test]
-    fn a_part_is_due_by_its_bytes() {
+    fn checkpoint_is_due_at_the_memtable_size_limit() {
         const RECORD: usize = 16 * 1024;
         let folder = tempfile::tempdir().expect("a temporary folder");
         let layout = Layout {
@@ -281,10 +288,10 @@ mod tests {
         assert!(!backlog.is_due());
         backlog.add([write(0)]);
         assert!(backlog.is_due());
-        backlog.freeze(Mark::default());
+        backlog.freeze(CheckpointMark::default());
         backlog.add((0..ACTIVE_BYTES / RECORD).map(write));
-        assert!(!backlog.is_due(), "one part at a time");
-        backlog.harvest(true).expect("a working disk");
+        assert!(!backlog.is_due(), "only one checkpoint runs at a time");
+        backlog.poll_checkpoint(true).expect("a working disk");
         assert!(backlog.is_due());
     }
 }

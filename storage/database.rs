@@ -1,11 +1,11 @@
-//! The sled database and the one thing it does not do itself: reach the disk.
+//! The sled database, with an explicit fdatasync after each flush.
 //!
-//! It gets everything that [`crate::journal`] has made durable, some time later and in larger pieces.
-//! sled 0.34's `flush` ends in `sync_file_range`, which writes neither the file's metadata nor the
-//! disk's cache; after a power cut acknowledged records are gone. So [`Database::commit`] follows
-//! it with fdatasync on a descriptor of its own. sled's background flusher stays off: with it off
-//! the checkpoint thread is the only one who writes, and nothing sled reuses was freed by bytes that
-//! an fdatasync has not covered yet. That thread owns commits; readers share the handle.
+//! Checkpoints copy writes from [`crate::journal`] into it. The `flush` of sled 0.34 ends in
+//! `sync_file_range`, which flushes neither file metadata nor the disk cache. [`Database::commit`]
+//! therefore adds an fdatasync on its own descriptor.
+//!
+//! The background flusher is disabled, so only the checkpoint thread writes. As a result, sled
+//! never reuses space that an unsynced write has freed. Readers share the handle.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,35 +15,35 @@ use std::time::{Duration, Instant};
 
 #[cfg(any(test, feature = "simulation"))]
 use crate::disk::Disk;
-use crate::fault::{Damage, Fault, OpenError, Problem};
+use crate::fault::{Corruption, OpenError, RecordError, StoreError};
 use crate::identity::{Layout, failed, lost, sync_folder};
 use crate::keys::Key;
 use crate::record::{self, Kind};
 use crate::tree::Tree;
 
-/// Size of the pieces that sled cuts its file into and reuses as a whole.
+/// The sled segment size, in bytes.
 ///
-/// A value is kept inside the file only if the tree node that holds it, up to 19 of them, fits in
-/// a quarter of this; larger nodes become separate files that sled never syncs. See
-/// [`VALUE_MAX`].
+/// A tree node holds up to 19 values and must fit in a quarter of a segment. Larger nodes become
+/// blob files, which sled never syncs. See [`VALUE_MAX`].
 const SEGMENT: usize = 2 * 1024 * 1024;
 
-/// Largest value to hand to sled: 20 of them, with keys, fit in a quarter of [`SEGMENT`].
+/// Maximum size of a sled value, in bytes. Twenty values and their keys fit in a quarter of
+/// [`SEGMENT`].
 pub(crate) const VALUE_MAX: usize = 24 * 1024;
 
-/// Memory for sled's own cache. The log's recent entries are kept decoded elsewhere.
+/// Size of sled's page cache, in bytes. `LogStore` caches recent entries separately.
 const CACHE: u64 = 16 * 1024 * 1024;
 
-/// Bytes and writes stored before they are made durable. Larger means fewer fdatasyncs, and more that
-/// sled writes and may reuse before one has covered it.
-const PIECE_BYTES: usize = 1024 * 1024;
-const PIECE_WRITES: usize = 1024;
+/// Maximum bytes and writes between two fdatasyncs. Larger values save syncs, but let sled reuse
+/// more unsynced space.
+const BATCH_BYTES: usize = 1024 * 1024;
+const BATCH_WRITES: usize = 1024;
 
-/// How long sled's own threads may hold on to a database that was closed.
-const LET_GO: Duration = Duration::from_secs(5);
+/// Timeout for a closed sled instance to release its file lock.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the anchor record says.
-const ANCHOR: &[u8] = b"flotilla log";
+/// Body of the marker record, which identifies an initialized database.
+const MARKER: &[u8] = b"flotilla log";
 
 /// A record to write, or a key to delete.
 pub(crate) type Write = (sled::IVec, Option<Vec<u8>>);
@@ -52,7 +52,7 @@ pub(crate) type Write = (sled::IVec, Option<Vec<u8>>);
 #[derive(Debug)]
 pub(crate) struct Database {
     tree: Tree,
-    /// What makes sled durable; a simulated map does it itself.
+    /// The descriptor for fdatasync. `None` under simulation.
     file: Option<File>,
     #[cfg(any(test, feature = "planted-bugs"))]
     plant: Option<crate::fault::Plant>,
@@ -61,14 +61,14 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Opens the folder's database, or makes it if the folder has no identity yet.
+    /// Opens the folder's database, or creates it in a new folder.
     ///
-    /// `known` tells whether the folder has an identity: then a missing or empty database is not a
-    /// fresh start but a loss.
-    pub(crate) fn open(layout: &Layout, known: bool) -> Result<Self, OpenError> {
+    /// If the folder is `initialized` (it has an identity file), a missing or empty database is
+    /// reported as data loss.
+    pub(crate) fn open(layout: &Layout, initialized: bool) -> Result<Self, OpenError> {
         #[cfg(feature = "simulation")]
         if let Disk::Simulated(disk) = &layout.disk {
-            return Self::open_simulated(layout, disk, known);
+            return Self::open_simulated(layout, disk, initialized);
         }
         let path = layout.database();
         let unfinished = layout.database_in_creation();
@@ -76,14 +76,14 @@ impl Database {
             fs::remove_dir_all(&unfinished).map_err(failed("cannot remove", &unfinished))?;
         }
         if !path.exists() {
-            if known {
+            if initialized {
                 return Err(lost(layout, "its folder `log` is missing"));
             }
             create(&unfinished)?;
             fs::rename(&unfinished, &path).map_err(failed("cannot rename", &unfinished))?;
             sync_folder(&layout.root).map_err(failed("cannot sync", &layout.root))?;
         }
-        // sled makes whatever is missing and starts empty; after creation that is never right.
+        // Check the files first, because sled would recreate missing ones and start empty.
         for file in ["db", "conf"] {
             let present = fs::metadata(path.join(file)).is_ok_and(|meta| meta.len() > 0);
             if !present {
@@ -94,8 +94,8 @@ impl Database {
             }
         }
         let database = open_sled(&path)?;
-        database.check_anchor(layout)?;
-        if !known && database.has_groups(&path)? {
+        database.check_marker(layout)?;
+        if !initialized && database.has_groups(&path)? {
             return Err(lost(
                 layout,
                 "it holds a log, but the file `identity` is missing",
@@ -109,7 +109,7 @@ impl Database {
     fn open_simulated(
         layout: &Layout,
         disk: &crate::simulation::SimulatedDisk,
-        known: bool,
+        initialized: bool,
     ) -> Result<Self, OpenError> {
         let mut database = Self {
             tree: Tree::Simulated(disk.clone()),
@@ -119,11 +119,11 @@ impl Database {
             #[cfg(any(test, feature = "planted-bugs"))]
             commits: 0,
         };
-        if !known && database.tree.range(..).next().is_none() {
-            database.store_anchor()?;
+        if !initialized && database.tree.range(..).next().is_none() {
+            database.store_marker()?;
         }
-        database.check_anchor(layout)?;
-        if !known && database.has_groups(&layout.root)? {
+        database.check_marker(layout)?;
+        if !initialized && database.has_groups(&layout.root)? {
             return Err(lost(
                 layout,
                 "it holds a log, but the file `identity` is missing",
@@ -132,13 +132,13 @@ impl Database {
         Ok(database)
     }
 
-    fn store_anchor(&mut self) -> Result<(), Fault> {
-        let key = Key::Anchor.encode();
-        let record = record::frame(Kind::Anchor, &key, ANCHOR);
+    fn store_marker(&mut self) -> Result<(), StoreError> {
+        let key = Key::Marker.encode();
+        let record = record::frame(Kind::Marker, &key, MARKER);
         self.store([(&key, Some(&record[..]))])
     }
 
-    /// Plants a defect, for tests of tests.
+    /// Injects a fault for testing.
     #[cfg(any(test, feature = "planted-bugs"))]
     pub(crate) fn plant(&mut self, plant: crate::fault::Plant) {
         self.plant = Some(plant);
@@ -149,12 +149,12 @@ impl Database {
         self.tree.clone()
     }
 
-    /// Stores writes durably, piece by piece. If it is interrupted, some of them are there; whoever
-    /// calls can repeat it.
+    /// Stores writes durably, in batches. The call is not atomic, but is safe to repeat after a
+    /// crash.
     pub(crate) fn store<'a>(
         &mut self,
         writes: impl IntoIterator<Item = (&'a sled::IVec, Option<&'a [u8]>)>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StoreError> {
         #[cfg(any(test, feature = "planted-bugs"))]
         if let Some(crate::fault::Plant::HoldCheckpoints(held)) = &self.plant {
             while held.load(std::sync::atomic::Ordering::Relaxed) {
@@ -167,7 +167,7 @@ impl Database {
             written.map_err(|error| sled_failed("write", &error))?;
             count += 1;
             bytes += key.len() + record.map_or(0, <[u8]>::len);
-            if bytes >= PIECE_BYTES || count == PIECE_WRITES {
+            if bytes >= BATCH_BYTES || count == BATCH_WRITES {
                 self.commit()?;
                 (bytes, count) = (0, 0);
             }
@@ -179,7 +179,7 @@ impl Database {
     }
 
     /// Makes everything applied so far durable.
-    fn commit(&mut self) -> Result<(), Fault> {
+    fn commit(&mut self) -> Result<(), StoreError> {
         let synced = match &self.tree {
             Tree::Sled(tree) => {
                 let flushed = tree.flush();
@@ -189,7 +189,9 @@ impl Database {
             #[cfg(feature = "simulation")]
             Tree::Simulated(disk) => disk.commit_records(),
         };
-        synced.map_err(|error| Fault::Failed(format!("fdatasync of the database: {error}").into()))
+        synced.map_err(|error| {
+            StoreError::Failed(format!("fdatasync of the database: {error}").into())
+        })
     }
 
     fn sync_file(&self) -> io::Result<()> {
@@ -214,21 +216,23 @@ impl Database {
         self.sync_file()
     }
 
-    fn check_anchor(&self, layout: &Layout) -> Result<(), OpenError> {
+    fn check_marker(&self, layout: &Layout) -> Result<(), OpenError> {
         let damage = |problem| {
-            OpenError::Damaged(Damage {
-                record: Key::Anchor.to_string(),
-                place: layout.database().display().to_string(),
+            OpenError::Corrupt(Corruption {
+                record: Key::Marker.to_string(),
+                location: layout.database().display().to_string(),
                 problem,
             })
         };
-        let key = Key::Anchor.encode();
+        let key = Key::Marker.encode();
         let record = read(&self.tree, &key)?;
-        // A database that opens without its anchor has lost everything since its creation.
-        let record = record.ok_or_else(|| damage(Problem::Missing))?;
-        let body = record::open(Kind::Anchor, &key, &record).map_err(damage)?;
-        if body != ANCHOR {
-            return Err(damage(Problem::Contents("it is not of a log".into())));
+        // A missing marker record means that the database has lost all writes since its creation.
+        let record = record.ok_or_else(|| damage(RecordError::Missing))?;
+        let body = record::verify(Kind::Marker, &key, &record).map_err(damage)?;
+        if body != MARKER {
+            return Err(damage(RecordError::Contents(
+                "unexpected marker value".into(),
+            )));
         }
         Ok(())
     }
@@ -246,17 +250,17 @@ impl Database {
 }
 
 /// Reads one record.
-pub(crate) fn read(tree: &Tree, key: &[u8]) -> Result<Option<sled::IVec>, Fault> {
+pub(crate) fn read(tree: &Tree, key: &[u8]) -> Result<Option<sled::IVec>, StoreError> {
     tree.get(key).map_err(|error| sled_failed("read", &error))
 }
 
-pub(crate) fn sled_failed(what: &str, error: &sled::Error) -> Fault {
-    Fault::Failed(format!("{what} of the database: {error}").into())
+pub(crate) fn sled_failed(what: &str, error: &sled::Error) -> StoreError {
+    StoreError::Failed(format!("{what} of the database: {error}").into())
 }
 
 fn create(path: &Path) -> Result<(), OpenError> {
     let mut database = open_sled(path)?;
-    database.store_anchor()?;
+    database.store_marker()?;
     drop(database);
     sync_tree(path)
 }
@@ -271,7 +275,7 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
         .segment_size(SEGMENT)
         .cache_capacity(CACHE)
         .flush_every_ms(None);
-    // To the operator a panic here is the same as an error: the database cannot be opened.
+    // Report a panic as an ordinary open error.
     let open = || {
         catch_unwind(AssertUnwindSafe(|| config.open()))
             .map_err(|panic| format!("it panicked: {}", panic_text(&*panic)))?
@@ -281,10 +285,11 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
     let tree = loop {
         match open() {
             Ok(tree) => break tree,
-            // The folder is locked by us, so this lock belongs to a database that was just closed.
-            // One of its threads, or a child process before `exec`, still has the file open.
+            // This process holds the folder lock, so sled's lock belongs to a recently closed
+            // instance. One of its threads, or a child process before `exec`, still has the file
+            // open.
             Err(reason) if reason.contains("could not acquire lock") => {
-                if began.elapsed() > LET_GO {
+                if began.elapsed() > UNLOCK_TIMEOUT {
                     return Err(refused(reason));
                 }
                 std::thread::sleep(Duration::from_millis(20));
@@ -317,7 +322,7 @@ fn sync_tree(path: &Path) -> Result<(), OpenError> {
                 sync_folder(&inner).map_err(failed("cannot sync", &inner))?;
             }
         }
-        // Opening for reading is enough for fsync, for files as for folders.
+        // A read-only descriptor is sufficient for fsync, on both files and folders.
         sync_folder(&entry).map_err(failed("cannot sync", &entry))?;
     }
     sync_folder(path).map_err(failed("cannot sync", path))?;
@@ -348,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_the_largest_size_never_leave_the_file() {
+    fn maximum_size_values_create_no_blob_files() {
         let (_folder, layout) = layout();
         let mut database = Database::open(&layout, false).expect("a fresh folder");
         let key = |first| {
@@ -381,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_folder_without_its_database_is_a_loss() {
+    fn missing_database_in_an_initialized_folder_is_data_loss() {
         let (_folder, layout) = layout();
         assert!(matches!(
             Database::open(&layout, true),
@@ -397,12 +402,12 @@ mod tests {
         fs::write(layout.database().join("db"), vec![0; 100_000]).expect("a write");
         assert!(matches!(
             Database::open(&layout, true),
-            Err(OpenError::Damaged(_) | OpenError::Database { .. })
+            Err(OpenError::Corrupt(_) | OpenError::Database { .. })
         ));
     }
 
     #[test]
-    fn an_interrupted_creation_is_started_over() {
+    fn open_discards_a_partially_created_database() {
         let (_folder, layout) = layout();
         let unfinished = layout.database_in_creation();
         fs::create_dir_all(unfinished.join("blobs")).expect("a folder");
@@ -417,6 +422,6 @@ mod tests {
         let mut database = Database::open(&layout, false).expect("a fresh folder");
         database.plant(crate::fault::Plant::FailCheckpoint(1));
         assert_eq!(database.commit(), Ok(()));
-        assert!(matches!(database.commit(), Err(Fault::Failed(_))));
+        assert!(matches!(database.commit(), Err(StoreError::Failed(_))));
     }
 }

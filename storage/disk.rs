@@ -1,7 +1,7 @@
-//! Where files are: on the machine's disk or, under simulation, in memory.
+//! File system access, either real or simulated in memory.
 //!
-//! Everything that the store does to files goes through here, except what sled does to its own. Outside of
-//! the feature `simulation` there is one kind of disk, and this is a thin name for `std::fs`.
+//! All file I/O of the store uses this module, except sled's own. Without the `simulation` feature
+//! it is a thin wrapper around `std::fs`.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -12,12 +12,12 @@ use crate::handles::with_handle;
 #[cfg(feature = "simulation")]
 use crate::simulation::{SimulatedDisk, SimulatedFile};
 
-/// A disk.
+/// A real or simulated file system.
 #[derive(Clone, Debug)]
 pub(crate) enum Disk {
-    /// The machine's.
+    /// The operating system's file system.
     System,
-    /// One in memory that can lose its power.
+    /// An in-memory file system that simulates power loss.
     #[cfg(feature = "simulation")]
     Simulated(SimulatedDisk),
 }
@@ -31,7 +31,8 @@ pub(crate) enum DiskFile {
 }
 
 impl Disk {
-    /// Whether all work has to be done on the caller's thread, because time is not the machine's.
+    /// Returns whether the disk is simulated. Simulated I/O uses virtual time and must stay on the
+    /// caller's thread.
     pub(crate) fn is_simulated(&self) -> bool {
         match self {
             Self::System => false,
@@ -48,7 +49,7 @@ impl Disk {
         }
     }
 
-    /// Makes a folder and those above it.
+    /// Creates a folder and its missing parents.
     pub(crate) fn create_folder(&self, path: &Path) -> io::Result<()> {
         match self {
             Self::System => fs::create_dir_all(path),
@@ -57,7 +58,7 @@ impl Disk {
         }
     }
 
-    /// Removes a folder with all that is in it.
+    /// Removes a folder recursively.
     pub(crate) fn remove_folder(&self, path: &Path) -> io::Result<()> {
         match self {
             Self::System => fs::remove_dir_all(path),
@@ -74,7 +75,7 @@ impl Disk {
         }
     }
 
-    /// Gives a file or folder another name in the same folder.
+    /// Renames a file or folder within its parent folder.
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         match self {
             Self::System => fs::rename(from, to),
@@ -83,7 +84,7 @@ impl Disk {
         }
     }
 
-    /// What is in a folder, with whole paths.
+    /// Returns the full paths of a folder's entries.
     pub(crate) fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         match self {
             Self::System => with_handle(|| fs::read_dir(path))?
@@ -102,7 +103,7 @@ impl Disk {
         }
     }
 
-    /// Makes an empty file, in the place of another if there is one.
+    /// Creates an empty file, replacing any existing one.
     pub(crate) fn create(&self, path: &Path) -> io::Result<DiskFile> {
         match self {
             Self::System => with_handle(|| File::create(path)).map(DiskFile::System),
@@ -111,7 +112,7 @@ impl Disk {
         }
     }
 
-    /// Opens a file to write to it, as it is.
+    /// Opens an existing file for writing, without truncating it.
     pub(crate) fn open_to_write(&self, path: &Path) -> io::Result<DiskFile> {
         match self {
             Self::System => {
@@ -122,7 +123,6 @@ impl Disk {
         }
     }
 
-    /// Opens a file to read it from its beginning.
     pub(crate) fn open_to_read(&self, path: &Path) -> io::Result<DiskFile> {
         match self {
             Self::System => with_handle(|| File::open(path)).map(DiskFile::System),
@@ -131,7 +131,7 @@ impl Disk {
         }
     }
 
-    /// Makes the names in a folder durable.
+    /// Syncs a folder, which makes its directory entries durable.
     pub(crate) fn sync_folder(&self, path: &Path) -> io::Result<()> {
         match self {
             Self::System => with_handle(|| File::open(path))?.sync_all(),
@@ -158,7 +158,7 @@ impl DiskFile {
         }
     }
 
-    /// Makes the contents durable, and what is needed to find them.
+    /// Syncs the file's data (fdatasync).
     pub(crate) fn sync_data(&self) -> io::Result<()> {
         match self {
             Self::System(file) => file.sync_data(),
@@ -167,7 +167,7 @@ impl DiskFile {
         }
     }
 
-    /// Makes the contents and everything else about the file durable; not its name.
+    /// Syncs the file's data and metadata (fsync), but not its directory entry.
     pub(crate) fn sync_all(&self) -> io::Result<()> {
         match self {
             Self::System(file) => file.sync_all(),

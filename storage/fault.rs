@@ -1,9 +1,8 @@
-//! What can go wrong, and what follows from it.
+//! Storage errors and disk health.
 //!
-//! Opening fails with an [`OpenError`] that names the culprit and the way out. At run time the rule
-//! is one sentence: after a write, flush or fdatasync has failed nothing is known about the disk
-//! any more, so the store refuses everything from then on, for good. [`HealthCell`] is the one
-//! place that remembers this; the writer sets it, everybody else reads it, and the node watches it.
+//! An [`OpenError`] names the cause and the remedy. After a failed write, flush or fdatasync, the
+//! disk's state is unknown, so the store permanently rejects all operations. The writer records
+//! that failure in [`HealthCell`], and the node watches it.
 
 use std::fmt;
 use std::io;
@@ -16,44 +15,44 @@ use tokio::sync::watch;
 
 use crate::handles;
 use crate::keys::Key;
-pub use crate::record::Problem;
+pub use crate::record::RecordError;
 
-/// A record that cannot be trusted, by name.
+/// Describes a corrupt or missing record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{record} ({place}) is damaged: {problem}")]
-pub struct Damage {
-    /// What the record is, in words.
+#[error("{record} ({location}) is damaged: {problem}")]
+pub struct Corruption {
+    /// A human-readable name of the record.
     pub record: String,
-    /// Its key in hexadecimal, or its file.
-    pub place: String,
-    /// What is wrong with it.
-    pub problem: Problem,
+    /// The record's key in hexadecimal, or its file path.
+    pub location: String,
+    /// The check that the record failed.
+    pub problem: RecordError,
 }
 
-/// A damaged record as an error.
-pub(crate) fn damage(key: &Key, problem: Problem) -> Fault {
-    Fault::Damaged(describe(key, &key.encode(), problem))
+/// Returns the error for a corrupt record under `key`.
+pub(crate) fn damage(key: &Key, problem: RecordError) -> StoreError {
+    StoreError::Corrupt(describe(key, &key.encode(), problem))
 }
 
-/// A damaged record by name.
-pub(crate) fn describe(key: &Key, bytes: &[u8], problem: Problem) -> Damage {
-    let place = bytes
+/// Describes the corrupt record under `key`. `bytes` is the encoded key.
+pub(crate) fn describe(key: &Key, bytes: &[u8], problem: RecordError) -> Corruption {
+    let location = bytes
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect::<String>();
-    Damage {
+    Corruption {
         record: key.to_string(),
-        place: format!("key {place}"),
+        location: format!("key {location}"),
         problem,
     }
 }
 
-/// What to do about a folder that lost or damaged something a vote was based on.
+/// Recovery instructions for the operator, appended to data loss and corruption errors.
 const REJOIN: &str = "this node must not vote with it. Keep a copy of the folder for analysis, \
     check the disk, remove the node from the cluster (`flotilla cluster remove`), and let it join \
     again with an empty data folder; the other members hold everything it knew";
 
-/// Why a data folder could not be opened.
+/// An error from opening a data folder or a Raft group.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -66,7 +65,7 @@ pub enum OpenError {
     Locked {
         /// The data folder.
         path: PathBuf,
-        /// Who holds it, as far as its lock file says.
+        /// The process named in the lock file.
         holder: String,
     },
     /// The folder belongs to another node.
@@ -78,9 +77,9 @@ pub enum OpenError {
     OtherNode {
         /// The data folder.
         path: PathBuf,
-        /// The node that opens it.
+        /// The configured node id.
         expected: u64,
-        /// The node that made it.
+        /// The node id stored in the folder.
         found: u64,
     },
     /// The folder belongs to another cluster.
@@ -98,7 +97,7 @@ pub enum OpenError {
         /// The cluster that the folder belongs to.
         found: String,
     },
-    /// Written by a version of this program that keeps data differently.
+    /// The folder has a storage format that this build does not read.
     #[error(
         "the data folder {} has format {found}, but this build reads only format {supported}; \
          the folder was not changed: run the build that wrote it, or start with an empty \
@@ -108,78 +107,78 @@ pub enum OpenError {
     Format {
         /// The data folder.
         path: PathBuf,
-        /// Format found.
+        /// The folder's format.
         found: u64,
         /// Format of this build.
         supported: u64,
     },
-    /// The folder once held data that is not there any more.
+    /// A file or folder of an initialized store is missing.
     #[error("the data folder {} lost data: {what}; {REJOIN}", path.display())]
     Lost {
         /// The data folder.
         path: PathBuf,
-        /// What is missing.
+        /// A description of the missing data.
         what: String,
     },
     /// A record is damaged.
     #[error("{0}; {REJOIN}")]
-    Damaged(#[from] Damage),
+    Corrupt(#[from] Corruption),
     /// Entries are missing in the middle of a log.
     #[error("the log of group `{group}` has a gap: after index {after} comes {found}; {REJOIN}")]
     Gap {
-        /// The group.
+        /// The Raft group's name.
         group: String,
         /// The last index before the gap.
         after: u64,
-        /// The first index behind it.
+        /// The first index after the gap.
         found: u64,
     },
-    /// The database under the records does not open.
+    /// The sled database cannot be opened.
     #[error("the database in {} does not open: {reason}; {REJOIN}", path.display())]
     Database {
         /// The database's folder.
         path: PathBuf,
-        /// Its own words.
+        /// The error message from sled.
         reason: String,
     },
-    /// The operating system refused something.
+    /// An I/O operation failed.
     #[error("{what} {}: {source}", path.display())]
     Io {
-        /// What was attempted.
+        /// The failed operation.
         what: &'static str,
-        /// On which file or folder.
+        /// The affected file or folder.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The group's name cannot be used.
+    /// The group name is invalid.
     #[error("the group name `{name}` is not 1 to 64 letters, digits, `-`, `_` or `.`")]
     GroupName {
-        /// The name.
+        /// The rejected name.
         name: String,
     },
-    /// The cluster id cannot be used.
+    /// The cluster id is invalid.
     #[error("the cluster id {cluster:?} is not one line of 1 to 128 bytes without outer spaces")]
     ClusterId {
-        /// The id.
+        /// The rejected id.
         cluster: String,
     },
     /// The group is already open in this process.
     #[error("group `{name}` is already open: drop every handle of it before opening it again")]
     GroupOpen {
-        /// The name.
+        /// The group's name.
         name: String,
     },
     /// The store is closed or has failed.
     #[error(transparent)]
-    Fault(#[from] Fault),
+    StoreError(#[from] StoreError),
 }
 
-/// Why an operation on an open store was refused.
+/// An error from an operation on an open store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Fault {
-    /// Something failed on the way to the disk; the store refuses everything from now on.
+pub enum StoreError {
+    /// A write or sync failed. The store rejects all further operations.
     #[error(
         "storage failed and refuses all work: {0}. Nothing that was not acknowledged may be \
          relied on. Check the disk (space, cables, kernel log), then restart the node"
@@ -190,97 +189,98 @@ pub enum Fault {
     Closed,
     /// A record is damaged.
     #[error("{0}; {REJOIN}")]
-    Damaged(#[from] Damage),
+    Corrupt(#[from] Corruption),
     /// An append would leave a hole in the log.
     #[error("the log ends before index {expected}, appending {found} would leave a hole")]
     Hole {
-        /// The only index that may follow.
+        /// The next index of the log.
         expected: u64,
-        /// The index that was given.
+        /// The index of the rejected entry.
         found: u64,
     },
-    /// A single log entry is larger than the store takes.
+    /// A log entry exceeds the size limit.
     #[error("a log entry of {size} bytes exceeds the limit of {limit} bytes")]
     TooLarge {
-        /// Encoded size.
+        /// The encoded size, in bytes.
         size: usize,
-        /// The limit.
+        /// The limit, in bytes.
         limit: usize,
     },
-    /// A value does not encode.
+    /// A value cannot be serialized.
     #[error("a value cannot be encoded: {0}")]
     Encoding(String),
     /// Reading or writing a file failed; only this operation is affected.
     #[error("{what}: {reason}")]
     File {
-        /// What was attempted, and where.
+        /// The failed operation and its path.
         what: String,
-        /// The system's answer.
+        /// The operating system's error message.
         reason: String,
     },
-    /// There are no file handles, no memory or no space for an operation now; it can be repeated.
+    /// File descriptors, memory or disk space are exhausted. The operation can be retried.
     #[error("{what}: {reason}")]
-    Scarce {
-        /// What was attempted, and where.
+    ResourceExhausted {
+        /// The failed operation and its path.
         what: String,
-        /// The system's answer.
+        /// The operating system's error message.
         reason: String,
     },
 }
 
-impl Fault {
+impl StoreError {
     pub(crate) fn file(what: impl fmt::Display, error: &io::Error) -> Self {
         let (what, reason) = (what.to_string(), error.to_string());
-        if is_scarcity(error) {
-            return Self::Scarce { what, reason };
+        if is_resource_exhausted(error) {
+            return Self::ResourceExhausted { what, reason };
         }
         Self::File { what, reason }
     }
 }
 
-/// Whether an operation failed for lack of something that others may give back.
-fn is_scarcity(error: &io::Error) -> bool {
+/// Returns whether an error reports a lack of file descriptors, memory or disk space.
+fn is_resource_exhausted(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
-    handles::are_used_up(error) || matches!(error.kind(), OutOfMemory | QuotaExceeded | StorageFull)
+    handles::are_exhausted(error)
+        || matches!(error.kind(), OutOfMemory | QuotaExceeded | StorageFull)
 }
 
-impl From<Fault> for io::Error {
-    fn from(fault: Fault) -> Self {
+impl From<StoreError> for io::Error {
+    fn from(fault: StoreError) -> Self {
         let kind = match &fault {
-            Fault::Hole { .. } | Fault::TooLarge { .. } | Fault::Encoding(_) => {
+            StoreError::Hole { .. } | StoreError::TooLarge { .. } | StoreError::Encoding(_) => {
                 io::ErrorKind::InvalidInput
             }
-            Fault::Damaged(_) => io::ErrorKind::InvalidData,
+            StoreError::Corrupt(_) => io::ErrorKind::InvalidData,
             _ => io::ErrorKind::Other,
         };
         Self::new(kind, fault)
     }
 }
 
-/// How the disk is doing.
+/// The store's failure state and commit latency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// `None` while everything works; otherwise why the store refuses all work.
-    pub failure: Option<Fault>,
+    /// The fatal error, or `None` while the store is healthy.
+    pub failure: Option<StoreError>,
     /// Commits made durable since opening.
     pub commits: u64,
-    /// Time from the start of the newest commit until it was durable.
+    /// Latency of the most recent commit.
     pub latency_last: Duration,
-    /// Moving average of the same over roughly the last 16 commits.
+    /// Moving average of the latency over roughly the last 16 commits.
     pub latency_mean: Duration,
-    /// Worst commit since opening.
+    /// Highest commit latency since the store was opened.
     pub latency_max: Duration,
-    /// How long the commit under way has been running; a disk that hangs shows here.
+    /// Elapsed time of the commit in progress, if any. It reveals a stalled disk.
     pub pending: Option<Duration>,
-    /// Times that saving or opening a snapshot was tried again.
+    /// Number of retried snapshot saves and loads.
     pub retries: u64,
 }
 
-/// Health as the writer keeps it. Figures are atomics, because they change with every commit and
-/// are read rarely; the failure is a watch, because it changes once and must wake somebody.
+/// The shared source of [`Health`] reports. Statistics are atomics, because every commit updates
+/// them. The failure is a watch channel, because it must wake the node.
 #[derive(Debug)]
 pub(crate) struct HealthCell {
-    failure: watch::Sender<Option<Fault>>,
+    failure: watch::Sender<Option<StoreError>>,
     opened: Instant,
     commits: AtomicU64,
     last_us: AtomicU64,
@@ -309,16 +309,16 @@ impl HealthCell {
         self.retries.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The reason why the store is down, if it is.
-    pub(crate) fn check(&self) -> Result<(), Fault> {
+    /// Returns the fatal error if the store has failed.
+    pub(crate) fn check(&self) -> Result<(), StoreError> {
         match &*self.failure.borrow() {
             None => Ok(()),
             Some(fault) => Err(fault.clone()),
         }
     }
 
-    /// Takes the store down. The first reason stays.
-    pub(crate) fn fail(&self, fault: &Fault) {
+    /// Marks the store as failed. Only the first error is recorded.
+    pub(crate) fn fail(&self, fault: &StoreError) {
         self.failure.send_if_modified(|failure| {
             let first = failure.is_none();
             failure.get_or_insert_with(|| fault.clone());
@@ -326,7 +326,7 @@ impl HealthCell {
         });
     }
 
-    pub(crate) fn watch(&self) -> watch::Receiver<Option<Fault>> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Option<StoreError>> {
         self.failure.subscribe()
     }
 
@@ -340,7 +340,7 @@ impl HealthCell {
         self.began_us.store(0, Ordering::Relaxed);
         self.last_us.store(took, Ordering::Relaxed);
         self.max_us.fetch_max(took, Ordering::Relaxed);
-        // Only the writer thread stores, so load and store need not be one step.
+        // Only the writer thread updates the mean, so a separate load and store are safe.
         let mean = self.mean_us.load(Ordering::Relaxed);
         let first = self.commits.fetch_add(1, Ordering::Relaxed) == 0;
         let mean = if first { took } else { (mean * 15 + took) / 16 };
@@ -370,20 +370,20 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// A defect on purpose, to prove that tests find it. Only exists with the feature `planted-bugs`.
+/// A fault that tests inject into the store. Requires the `planted-bugs` feature.
 #[cfg(any(test, feature = "planted-bugs"))]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Plant {
-    /// Acknowledge without an fdatasync of the journal: nothing is sure to have reached the disk.
+    /// Acknowledges writes without syncing the journal.
     SkipFdatasync,
-    /// Let this fdatasync of the journal, counted from 0, report an error.
+    /// Fails the nth fdatasync of the journal, counted from 0.
     FailFdatasync(u64),
-    /// Let this fdatasync of the database, counted from 0, report an error.
+    /// Fails the nth fdatasync of the database, counted from 0.
     FailCheckpoint(u64),
-    /// Take a file of the journal for full at this size, so that the files change often.
+    /// Overrides the journal file size, in bytes, to force frequent rotation.
     JournalSize(u64),
-    /// Let the database wait for as long as this is set, as if it were slow.
+    /// Stalls checkpoints while the flag is set.
     HoldCheckpoints(Arc<std::sync::atomic::AtomicBool>),
 }
 
@@ -392,21 +392,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_stays_and_wakes_watchers_once() {
+    fn only_the_first_failure_is_recorded_and_wakes_watchers() {
         let cell = HealthCell::new();
         let mut watch = cell.watch();
         assert_eq!(cell.check(), Ok(()));
-        let first = Fault::Failed("fdatasync: EIO".into());
+        let first = StoreError::Failed("fdatasync: EIO".into());
         cell.fail(&first);
         assert!(watch.has_changed().expect("the cell lives"));
         watch.mark_unchanged();
-        cell.fail(&Fault::Failed("later".into()));
+        cell.fail(&StoreError::Failed("later".into()));
         assert!(!watch.has_changed().expect("the cell lives"));
         assert_eq!(cell.check(), Err(first));
     }
 
     #[test]
-    fn latency_is_averaged_and_a_hanging_commit_shows() {
+    fn health_reports_mean_latency_and_a_pending_commit() {
         let cell = HealthCell::new();
         let began = cell.opened;
         cell.commit_began(began);

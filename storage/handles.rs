@@ -1,34 +1,32 @@
-//! File handles that are kept for the store.
+//! A reserve of file descriptors for the store.
 //!
-//! Clients' connections and the store share the process's file handles. When connections have used
-//! them up, the store opens its files with handles from this reserve, and fills it again as soon as
-//! there are free ones.
+//! Client connections can exhaust the process's descriptors. The store then closes a reserved one
+//! to open its file, and refills the reserve later.
 
 use std::fs::File;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Handles kept: a snapshot needs two at once, one for its file and one for its folder.
+/// Number of reserved descriptors. A snapshot needs two at once, for its file and its folder.
 const RESERVED: usize = 8;
 
-/// Error numbers of Linux and the BSDs: no handle left in the system (ENFILE) or in the process
-/// (EMFILE).
+/// The errno values on Linux and BSD for the system-wide and per-process descriptor limits.
 const ENFILE: i32 = 23;
 const EMFILE: i32 = 24;
 
-/// One for the process, because its limit is the process's.
+/// The reserve is global, because the descriptor limit applies to the whole process.
 static RESERVE: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
 fn lock() -> MutexGuard<'static, Vec<File>> {
     RESERVE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether an error says that there is no free file handle.
-pub(crate) fn are_used_up(error: &io::Error) -> bool {
+/// Returns whether an error reports that file descriptors are exhausted.
+pub(crate) fn are_exhausted(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }
 
-/// Fills the reserve as far as there are free handles.
+/// Refills the reserve, as far as descriptors are available.
 pub(crate) fn reserve() {
     let mut reserve = lock();
     while reserve.len() < RESERVED {
@@ -39,12 +37,13 @@ pub(crate) fn reserve() {
     }
 }
 
-/// Opens something; without a free handle, in the place of one from the reserve.
+/// Calls `open`. If descriptors are exhausted, releases a reserved one and retries.
 pub(crate) fn with_handle<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match open() {
-            Err(error) if are_used_up(&error) => {
-                // Another thread may take the handle that this frees, so there may be more tries.
+            Err(error) if are_exhausted(&error) => {
+                // Another thread may take the released descriptor, so several attempts may be
+                // needed.
                 if lock().pop().is_none() {
                     return Err(error);
                 }

@@ -1,23 +1,22 @@
-//! Whose data folder is this: the `identity` file, the lock, and the folder's layout.
+//! The data folder's layout, lock and `identity` file.
 //!
 //! ```text
-//! DATA/lock        held with flock while open; says who holds it
-//! DATA/identity    format, node, cluster, checksum; text, replaced as a whole
-//! DATA/journal/    what the database does not have yet
+//! DATA/lock        held with flock while open; names the holding process
+//! DATA/identity    format, node, cluster, checksum; text, replaced atomically
+//! DATA/journal/    the write-ahead journal
 //! DATA/log/        the database
 //! DATA/snapshots/  one file per snapshot
 //! ```
-//! The identity is checked before the database is touched, so that a wrong configuration cannot
-//! change another node's data. The database is made in `log.creating` and renamed only when it is
-//! durable, and so is the journal in `journal.creating`; an interrupted creation is thrown away, for
-//! nobody can have relied on it.
+//! The store checks the identity before it opens the database, so a wrong configuration cannot
+//! change another node's data. The database and journal are created under a `.creating` suffix and
+//! renamed once durable. A partial creation holds no acknowledged data and is discarded.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use crate::disk::Disk;
-use crate::fault::{Damage, OpenError, Problem};
+use crate::fault::{Corruption, OpenError, RecordError};
 
 /// The format of the data folder. This build opens no other format.
 pub const FORMAT: u64 = 3;
@@ -25,16 +24,16 @@ pub const FORMAT: u64 = 3;
 /// Longest cluster id, in bytes.
 const CLUSTER_LENGTH_MAX: usize = 128;
 
-/// Who opens a data folder.
+/// The cluster and node that own a data folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster, once the node is part of one.
+    /// The cluster id, or `None` before the node joins a cluster.
     pub cluster: Option<String>,
-    /// The node.
+    /// The node id.
     pub node: u64,
 }
 
-/// The parts of a data folder.
+/// The paths inside a data folder.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     pub(crate) root: PathBuf,
@@ -71,7 +70,7 @@ impl Layout {
     }
 }
 
-/// Turns an I/O error into an [`OpenError`] that says what was attempted where.
+/// Returns a closure that wraps an I/O error with the failed operation and its path.
 pub(crate) fn failed(
     what: &'static str,
     path: &Path,
@@ -94,12 +93,12 @@ impl Drop for FolderLock {
     }
 }
 
-/// Makes the folder if needed and takes its lock. A simulated disk is not shared, so it has no lock.
+/// Creates the folder if needed and locks it. A simulated disk is not shared, so it has no lock.
 pub(crate) fn lock(layout: &Layout) -> Result<Option<FolderLock>, OpenError> {
     if layout.disk.is_simulated() {
         let made = layout.disk.create_folder(&layout.root);
         made.map_err(failed("cannot create", &layout.root))?;
-        let synced = sync_above(layout);
+        let synced = sync_ancestors(layout);
         synced.map_err(failed("cannot sync", &layout.root))?;
         return Ok(None);
     }
@@ -108,7 +107,7 @@ pub(crate) fn lock(layout: &Layout) -> Result<Option<FolderLock>, OpenError> {
         let absolute =
             fs::canonicalize(&layout.root).map_err(failed("cannot find", &layout.root))?;
         for ancestor in absolute.ancestors().skip(1) {
-            // A folder above may be unreadable for us; then it was not made by us either.
+            // This process did not create an unreadable ancestor, so that ancestor needs no sync.
             if sync_folder(ancestor).is_err() {
                 break;
             }
@@ -147,8 +146,8 @@ pub(crate) fn lock(layout: &Layout) -> Result<Option<FolderLock>, OpenError> {
     Ok(Some(held))
 }
 
-/// Makes the names of the folder and of those above it durable.
-fn sync_above(layout: &Layout) -> std::io::Result<()> {
+/// Syncs all ancestors of the data folder.
+fn sync_ancestors(layout: &Layout) -> std::io::Result<()> {
     let mut above = layout.root.ancestors().skip(1);
     above.try_for_each(|folder| layout.disk.sync_folder(folder))
 }
@@ -174,7 +173,7 @@ pub fn check_format(path: &Path, found: u64) -> Result<(), OpenError> {
     })
 }
 
-/// The identity of the folder; `None` when it has none yet.
+/// Reads the identity file. Returns `None` if it does not exist.
 pub(crate) fn read(layout: &Layout) -> Result<Option<Identity>, OpenError> {
     let path = layout.identity();
     let text = match layout.disk.read(&path) {
@@ -186,9 +185,9 @@ pub(crate) fn read(layout: &Layout) -> Result<Option<Identity>, OpenError> {
         check_format(&layout.root, found)?;
     }
     parse(&text).map(Some).map_err(|problem| {
-        OpenError::Damaged(Damage {
+        OpenError::Corrupt(Corruption {
             record: "identity of the data folder".into(),
-            place: path.display().to_string(),
+            location: path.display().to_string(),
             problem,
         })
     })
@@ -205,7 +204,7 @@ pub(crate) fn check_cluster(cluster: &str) -> Result<(), OpenError> {
     })
 }
 
-/// Compares the folder's identity with the one that opens it.
+/// Checks that the stored identity matches the caller's node and cluster.
 pub(crate) fn check(layout: &Layout, found: &Identity, given: &Identity) -> Result<(), OpenError> {
     if found.node != given.node {
         return Err(OpenError::OtherNode {
@@ -224,7 +223,7 @@ pub(crate) fn check(layout: &Layout, found: &Identity, given: &Identity) -> Resu
     }
 }
 
-/// Writes the identity durably, replacing the old one as a whole.
+/// Replaces the identity file atomically and durably.
 pub(crate) fn write(layout: &Layout, identity: &Identity) -> Result<(), OpenError> {
     let path = layout.identity();
     let fresh = layout.root.join("identity.new");
@@ -241,7 +240,7 @@ pub(crate) fn write(layout: &Layout, identity: &Identity) -> Result<(), OpenErro
         .map_err(failed("cannot sync", &layout.root))
 }
 
-/// What was there once is not there any more.
+/// Returns a data loss error. `what` describes the missing data.
 pub(crate) fn lost(layout: &Layout, what: &str) -> OpenError {
     OpenError::Lost {
         path: layout.root.clone(),
@@ -249,7 +248,7 @@ pub(crate) fn lost(layout: &Layout, what: &str) -> OpenError {
     }
 }
 
-/// Makes the names in a folder durable.
+/// Syncs a folder, which makes its directory entries durable.
 pub(crate) fn sync_folder(path: &Path) -> std::io::Result<()> {
     File::open(path)?.sync_all()
 }
@@ -259,19 +258,19 @@ fn render(identity: &Identity) -> String {
     if let Some(cluster) = &identity.cluster {
         text.push_str(&format!("cluster {cluster}\n"));
     }
-    seal(text)
+    append_checksum(text)
 }
 
-/// A text of whole lines with a last line that is the checksum of those before it.
-pub(crate) fn seal(mut text: String) -> String {
+/// Appends a CRC-32C line to `text`, which must end with a newline.
+pub(crate) fn append_checksum(mut text: String) -> String {
     let crc = crc32c::crc32c(text.as_bytes());
     text.push_str(&format!("crc32c {crc:08x}\n"));
     text
 }
 
 /// Verifies the trailing checksum line and returns the text before it.
-pub(crate) fn unseal(text: &str) -> Result<&str, Problem> {
-    let contents = |why: &str| Problem::Contents(why.to_owned());
+pub(crate) fn verify_checksum(text: &str) -> Result<&str, RecordError> {
+    let contents = |why: &str| RecordError::Contents(why.to_owned());
     let (lines, digits) = text
         .rsplit_once("\ncrc32c ")
         .ok_or_else(|| contents("no checksum"))?;
@@ -280,7 +279,7 @@ pub(crate) fn unseal(text: &str) -> Result<&str, Problem> {
     let body = &text[..=lines.len()];
     let found = crc32c::crc32c(body.as_bytes());
     if expected != found {
-        return Err(Problem::Checksum { expected, found });
+        return Err(RecordError::Checksum { expected, found });
     }
     Ok(body)
 }
@@ -290,11 +289,11 @@ fn parse_format(text: &str) -> Option<u64> {
     first.strip_prefix("flotilla-storage ")?.parse().ok()
 }
 
-fn parse(text: &str) -> Result<Identity, Problem> {
-    let contents = |why: &str| Problem::Contents(why.to_owned());
+fn parse(text: &str) -> Result<Identity, RecordError> {
+    let contents = |why: &str| RecordError::Contents(why.to_owned());
     parse_format(text)
         .ok_or_else(|| contents("the first line is not `flotilla-storage FORMAT`"))?;
-    let body = unseal(text)?;
+    let body = verify_checksum(text)?;
     let mut node = None;
     let mut cluster = None;
     for line in body.lines().skip(1) {
@@ -323,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_reads_back() {
+    fn identity_round_trips() {
         let (_folder, layout) = layout();
         assert!(matches!(read(&layout), Ok(None)));
         for cluster in [None, Some("crc32c harbour".to_owned())] {
@@ -334,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_identity_is_damage_and_a_newer_one_is_named() {
+    fn corrupt_identity_and_newer_format_give_distinct_errors() {
         let (_folder, layout) = layout();
         write(
             &layout,
@@ -348,8 +347,8 @@ mod tests {
         fs::write(layout.identity(), text.replace("node 7", "node 8")).expect("a write");
         assert!(matches!(
             read(&layout),
-            Err(OpenError::Damaged(Damage {
-                problem: Problem::Checksum { .. },
+            Err(OpenError::Corrupt(Corruption {
+                problem: RecordError::Checksum { .. },
                 ..
             }))
         ));
@@ -363,11 +362,11 @@ mod tests {
             })
         ));
         fs::write(layout.identity(), [0xff, 0x00]).expect("a write");
-        assert!(matches!(read(&layout), Err(OpenError::Damaged(_))));
+        assert!(matches!(read(&layout), Err(OpenError::Corrupt(_))));
     }
 
     #[test]
-    fn only_one_holder_at_a_time() {
+    fn folder_lock_is_exclusive() {
         let (_folder, layout) = layout();
         let held = lock(&layout).expect("a free folder");
         let Err(OpenError::Locked { holder, .. }) = lock(&layout) else {

@@ -1,16 +1,16 @@
-//! The write-ahead journal: what makes a commit durable with one write and one fdatasync.
+//! The write-ahead journal, which makes a commit durable with one write and one fdatasync.
 //!
 //! ```text
-//! writer ──► record: number, what is settled, writes ──► pwrite ──► fdatasync ──► acknowledgement
-//! opening ──► every record that is not settled ──► database
+//! writer ──► record: number, checkpoint position, writes ──► pwrite ──► fdatasync ──► acknowledgement
+//! recovery ──► records since the checkpoint ──► database
 //! ```
-//! Two files are filled in turn, in blocks, over bytes that were written before: so a commit changes
-//! no metadata, and fdatasync has nothing to wait for but the data. Each record is one batch of
-//! database writes. Records are numbered without a gap, and each says below which number everything
-//! is settled, that is durable in the database; so the newest intact record tells which others must
-//! be there. A record that is torn was the last one and never acknowledged: it is as if it had not
-//! been. One that is missing before an intact one is damage. The writer thread owns the journal; it
-//! starts a file over only when a durable record says that nothing in it is needed.
+//! The writer thread fills two preallocated files alternately, so a commit changes no file
+//! metadata. Each record holds one batch of database writes, a consecutive number, and the
+//! checkpoint position. All records below that position are durable in the database.
+//!
+//! The newest intact record therefore determines which records must exist. A torn last record was
+//! never acknowledged and is ignored. A missing record before an intact one is corruption. A file
+//! is reused only after a durable record marks all its contents as checkpointed.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -19,32 +19,32 @@ use std::path::{Path, PathBuf};
 
 use crate::database::Write;
 use crate::disk::{Disk, DiskFile};
-use crate::fault::{Damage, Fault, OpenError, Problem};
+use crate::fault::{Corruption, OpenError, RecordError, StoreError};
 use crate::identity::{Layout, failed, lost};
 use crate::record::{self, HEADER, Kind};
 
-/// Records begin at multiples of this, so that writing one never touches the sectors or the page of
-/// another, and a search for intact records has few places to look at.
+/// Record alignment, in bytes. Records never share a sector or page, and recovery scans only
+/// aligned offsets.
 const BLOCK: usize = 4096;
 
-/// Size at which a file counts as full. Larger means fewer checkpoints, more memory for what they
-/// write, and a longer replay after a crash. Tests use little, so that the files change often.
+/// Journal file size, in bytes. A larger file means fewer checkpoints, a larger memtable and a
+/// longer crash recovery. Tests use a small size to force rotation.
 const SEGMENT: u64 = if cfg!(test) { 64 * 1024 } else { 16 << 20 };
 
-/// Zeros written ahead when a file grows for the first time. Larger means fewer commits that have to
-/// wait for metadata, and a longer wait for each of those.
+/// Bytes preallocated with zeros when a file grows. A larger step stalls fewer commits, but each
+/// for longer.
 const STEP: u64 = if cfg!(test) { 16 * 1024 } else { 2 << 20 };
 
-/// Written piece by piece, because a buffer of a whole step would stay with the allocator.
+/// Source buffer for preallocation. The allocator would retain a heap buffer of a whole step.
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
-/// The files, in the folder of the journal.
+/// Names of the two journal files.
 pub(crate) const FILES: [&str; 2] = ["first", "second"];
 
-/// What the checksum of every record covers besides the record.
+/// The key that the checksum of every journal record includes.
 const NAME: &[u8] = b"journal";
 
-/// Bytes of a record's body before the writes: number and settled number.
+/// Size of the record number and the checkpoint position that precede a record's writes.
 const PREFIX: usize = 8 + 8;
 
 /// The journal, open for appending.
@@ -52,19 +52,19 @@ const PREFIX: usize = 8 + 8;
 pub(crate) struct Journal {
     folder: PathBuf,
     files: [Segment; 2],
-    /// Which of them is being filled.
+    /// Index of the active file in `files`.
     current: usize,
     /// Number of the next record.
     next: u64,
-    /// Records below this number are settled.
-    settled: u64,
-    /// What the newest durable record says about that.
+    /// Records below this number are durable in the database.
+    checkpointed: u64,
+    /// The value of `checkpointed` in the newest durable record.
     recorded: u64,
-    /// Size at which a file counts as full.
+    /// File size that triggers rotation, in bytes.
     size: u64,
-    /// Zeros written ahead.
+    /// Preallocation step, in bytes.
     step: u64,
-    /// The record under construction, kept for its memory.
+    /// Reusable buffer for encoding records.
     buffer: Vec<u8>,
     #[cfg(any(test, feature = "planted-bugs"))]
     plant: Option<crate::fault::Plant>,
@@ -75,29 +75,31 @@ pub(crate) struct Journal {
 #[derive(Debug)]
 struct Segment {
     file: DiskFile,
-    /// Where the next record goes.
+    /// File offset of the next record.
     position: u64,
-    /// Bytes below this were written before.
+    /// Length of the preallocated part of the file, in bytes.
     written: u64,
-    /// The newest record in it.
+    /// Number of the newest record in this file.
     last: Option<u64>,
 }
 
 /// An intact record.
-struct Found<'a> {
+struct ScannedRecord<'a> {
     file: usize,
     start: usize,
     end: usize,
-    settled: u64,
+    checkpointed: u64,
     writes: &'a [u8],
 }
 
 impl Journal {
-    /// Opens the journal, or makes it, and returns with it the writes that are not settled, in their
-    /// order.
+    /// Opens or creates the journal. Also returns the writes that recovery must replay, in order.
     ///
-    /// `known` tells whether the folder has had a journal before: then a missing one is a loss.
-    pub(crate) fn open(layout: &Layout, known: bool) -> Result<(Self, Vec<Write>), OpenError> {
+    /// If the folder is `initialized`, a missing journal is reported as data loss.
+    pub(crate) fn open(
+        layout: &Layout,
+        initialized: bool,
+    ) -> Result<(Self, Vec<Write>), OpenError> {
         let path = layout.journal();
         let disk = &layout.disk;
         let unfinished = layout.journal_in_creation();
@@ -106,7 +108,7 @@ impl Journal {
             removed.map_err(failed("cannot remove", &unfinished))?;
         }
         if !disk.exists(&path) {
-            if known {
+            if initialized {
                 return Err(lost(layout, "its folder `journal` is missing"));
             }
             create(disk, &unfinished).map_err(failed("cannot create", &unfinished))?;
@@ -133,23 +135,23 @@ impl Journal {
         for (file, bytes) in contents.iter().enumerate() {
             search(file, bytes, &mut found);
         }
-        let damage = |record: String, place: String, problem| {
-            OpenError::Damaged(Damage {
+        let damage = |record: String, location: String, problem| {
+            OpenError::Corrupt(Corruption {
                 record,
-                place,
+                location,
                 problem,
             })
         };
-        // The journal is born with a record, and there has been an intact one ever since.
+        // Creation writes a first record, so a valid journal always has an intact one.
         let Some((&last, newest)) = found.last_key_value() else {
-            let place = path.display().to_string();
-            return Err(damage("journal".into(), place, Problem::Missing));
+            let location = path.display().to_string();
+            return Err(damage("journal".into(), location, RecordError::Missing));
         };
         let mut writes = Vec::new();
-        let mut before: Option<&Found<'_>> = None;
-        for number in newest.settled..=last {
+        let mut before: Option<&ScannedRecord<'_>> = None;
+        for number in newest.checkpointed..=last {
             let Some(record) = found.get(&number) else {
-                let place = match before {
+                let location = match before {
                     Some(before) => format!(
                         "{}, byte {}, or the start of the other file",
                         path.join(FILES[before.file]).display(),
@@ -160,11 +162,11 @@ impl Journal {
                 let why = format!("it is missing or damaged, and record {last} after it is intact");
                 return Err(damage(
                     format!("record {number} of the journal"),
-                    place,
-                    Problem::Contents(why),
+                    location,
+                    RecordError::Contents(why),
                 ));
             };
-            take_writes(record.writes, &mut writes).map_err(|problem| {
+            decode_writes(record.writes, &mut writes).map_err(|problem| {
                 let file = path.join(FILES[record.file]);
                 damage(
                     format!("record {number} of the journal"),
@@ -174,7 +176,7 @@ impl Journal {
             })?;
             before = Some(record);
         }
-        let (current, settled) = (newest.file, newest.settled);
+        let (current, checkpointed) = (newest.file, newest.checkpointed);
         let mut files = Vec::new();
         for (index, bytes) in contents.iter().enumerate() {
             let mine = || found.iter().filter(|(_, record)| record.file == index);
@@ -192,8 +194,8 @@ impl Journal {
             files,
             current,
             next: last + 1,
-            settled,
-            recorded: settled,
+            checkpointed,
+            recorded: checkpointed,
             size: segment(disk),
             step: step(disk),
             buffer: Vec::new(),
@@ -205,7 +207,7 @@ impl Journal {
         Ok((journal, writes))
     }
 
-    /// Plants a defect, for tests of tests.
+    /// Injects a fault for testing.
     #[cfg(any(test, feature = "planted-bugs"))]
     pub(crate) fn plant(&mut self, plant: crate::fault::Plant) {
         if let crate::fault::Plant::JournalSize(size) = plant {
@@ -214,29 +216,29 @@ impl Journal {
         self.plant = Some(plant);
     }
 
-    /// Number of the next record. All below it are durable.
+    /// Returns the next record number. All earlier records are durable.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
-    /// Everything below this number is durable in the database.
-    pub(crate) fn settle(&mut self, below: u64) {
-        self.settled = self.settled.max(below);
+    /// Marks the records numbered less than `below` as durable in the database.
+    pub(crate) fn mark_checkpointed(&mut self, below: u64) {
+        self.checkpointed = self.checkpointed.max(below);
     }
 
-    /// Whether these writes still go into the file that is being filled.
+    /// Returns whether `writes` fit into the active file.
     pub(crate) fn fits(&self, writes: &[Write]) -> bool {
         let position = self.files[self.current].position;
         position == 0 || position + padded(size(writes)) <= self.size
     }
 
-    /// Sees to it that a durable record says that the other file is not needed any more.
-    pub(crate) fn release_other(&mut self) -> Result<(), Fault> {
+    /// Persists the checkpoint position if needed, so that the inactive file can be reused.
+    pub(crate) fn release_other(&mut self) -> Result<(), StoreError> {
         let last = self.files[1 - self.current].last;
         let covers = |number: u64| last.is_none_or(|last| last < number);
-        if !covers(self.settled) {
-            let why = "the journal is full, and the database does not have what is in it";
-            return Err(Fault::Failed(why.into()));
+        if !covers(self.checkpointed) {
+            let why = "the journal is full, and its records are not checkpointed";
+            return Err(StoreError::Failed(why.into()));
         }
         if !covers(self.recorded) {
             self.append(&[])?;
@@ -244,19 +246,19 @@ impl Journal {
         Ok(())
     }
 
-    /// Starts the other file over. It has to be [released](Self::release_other).
-    pub(crate) fn change_files(&mut self) -> Result<(), Fault> {
+    /// Switches to the start of the inactive file. Call [`Self::release_other`] first.
+    pub(crate) fn rotate(&mut self) -> Result<(), StoreError> {
         let other = 1 - self.current;
         let segment = &mut self.files[other];
         assert!(
             segment.last.is_none_or(|last| last < self.recorded),
-            "what is needed is not overwritten"
+            "only checkpointed records may be overwritten"
         );
         let cut = segment.written > self.size;
         if cut {
-            // A batch larger than a file made it grow.
+            // An oversized batch has extended the file, so shrink it again.
             let cut = segment.file.set_len(self.size);
-            cut.map_err(|error| self.failed("cut", &error))?;
+            cut.map_err(|error| self.failed("truncate", &error))?;
             self.files[other].written = self.size;
         }
         self.files[other].position = 0;
@@ -268,20 +270,20 @@ impl Journal {
         Ok(())
     }
 
-    /// Notes durably that everything is settled, if no record says so yet.
-    pub(crate) fn close(&mut self) -> Result<(), Fault> {
-        if self.settled == self.next && self.recorded != self.next {
-            self.settled += 1;
+    /// Persists the checkpoint position if all records are checkpointed, so that the next open
+    /// replays nothing.
+    pub(crate) fn close(&mut self) -> Result<(), StoreError> {
+        if self.checkpointed == self.next && self.recorded != self.next {
+            self.checkpointed += 1;
             self.append(&[])?;
         }
         Ok(())
     }
 
-    /// Appends a record and makes it durable. What it says about settled records is what
-    /// [`Journal::settle`] said last.
-    pub(crate) fn append(&mut self, writes: &[Write]) -> Result<(), Fault> {
+    /// Appends and syncs one record with `writes` and the current checkpoint position.
+    pub(crate) fn append(&mut self, writes: &[Write]) -> Result<(), StoreError> {
         let mut buffer = std::mem::take(&mut self.buffer);
-        encode(self.next, self.settled, writes, &mut buffer);
+        encode(self.next, self.checkpointed, writes, &mut buffer);
         let segment = &self.files[self.current];
         let end = segment.position + buffer.len() as u64;
         if end > segment.written {
@@ -299,14 +301,14 @@ impl Journal {
         let segment = &mut self.files[self.current];
         segment.position = end;
         segment.last = Some(self.next);
-        self.recorded = self.settled;
+        self.recorded = self.checkpointed;
         self.next += 1;
         Ok(())
     }
 
-    /// Writes zeros up to `end` and a step further, durably. So the record that comes then changes no
-    /// metadata, and whether it is acknowledged depends on nothing but its own bytes.
-    fn grow(&mut self, end: u64) -> Result<(), Fault> {
+    /// Preallocates and syncs zeros up to one step past `end`. The next record then needs no
+    /// metadata update.
+    fn grow(&mut self, end: u64) -> Result<(), StoreError> {
         let segment = &self.files[self.current];
         let from = segment.written;
         let upto = (end + self.step).min(self.size).max(end);
@@ -343,13 +345,13 @@ impl Journal {
         self.files[self.current].file.sync_data()
     }
 
-    fn failed(&self, what: &str, error: &io::Error) -> Fault {
+    fn failed(&self, what: &str, error: &io::Error) -> StoreError {
         let file = self.folder.join(FILES[self.current]);
-        Fault::Failed(format!("{what} of the journal {}: {error}", file.display()).into())
+        StoreError::Failed(format!("{what} of the journal {}: {error}", file.display()).into())
     }
 }
 
-/// Size at which a file counts as full on this kind of disk.
+/// Returns the journal file size for `disk`, in bytes.
 fn segment(disk: &Disk) -> u64 {
     match disk {
         Disk::System => SEGMENT,
@@ -358,7 +360,7 @@ fn segment(disk: &Disk) -> u64 {
     }
 }
 
-/// Zeros written ahead on this kind of disk.
+/// Returns the preallocation step for `disk`, in bytes.
 fn step(disk: &Disk) -> u64 {
     match disk {
         Disk::System => STEP,
@@ -372,13 +374,14 @@ fn open_file(disk: &Disk, path: &Path) -> Result<DiskFile, OpenError> {
     file.map_err(failed("cannot open", path))
 }
 
-/// Makes both files, with a first record that settles everything.
+/// Creates both journal files and writes an empty first record.
 fn create(disk: &Disk, path: &Path) -> io::Result<()> {
     disk.create_folder(path)?;
     for (index, name) in FILES.into_iter().enumerate() {
         let mut bytes = Vec::new();
         if index == 0 {
-            // Nobody can know the numbers, so nobody can have bytes stored that look like a record.
+            // A random first number prevents clients from storing data that passes as a journal
+            // record.
             let first = RandomState::new().hash_one(name) >> 2;
             encode(first, first + 1, &[], &mut bytes);
         }
@@ -390,7 +393,7 @@ fn create(disk: &Disk, path: &Path) -> io::Result<()> {
     disk.sync_folder(path)
 }
 
-/// Bytes of a record, padding aside.
+/// Returns the size of a record in bytes, without padding.
 fn size(writes: &[Write]) -> usize {
     let each = |(key, record): &Write| 2 + key.len() + 4 + record.as_ref().map_or(0, Vec::len);
     HEADER + PREFIX + writes.iter().map(each).sum::<usize>()
@@ -400,16 +403,16 @@ fn padded(size: usize) -> u64 {
     size.next_multiple_of(BLOCK) as u64
 }
 
-/// No record: the key is to be deleted.
+/// The length value that marks a deleted key.
 const DELETED: u32 = u32::MAX;
 
-/// Makes `buffer` a complete record, padding included.
-fn encode(number: u64, settled: u64, writes: &[Write], buffer: &mut Vec<u8>) {
+/// Encodes a padded record into `buffer`, replacing its contents.
+fn encode(number: u64, checkpointed: u64, writes: &[Write], buffer: &mut Vec<u8>) {
     buffer.clear();
     buffer.reserve(size(writes).next_multiple_of(BLOCK));
     record::begin_in(Kind::Journal, buffer);
     buffer.extend_from_slice(&number.to_le_bytes());
-    buffer.extend_from_slice(&settled.to_le_bytes());
+    buffer.extend_from_slice(&checkpointed.to_le_bytes());
     let length = |bytes: usize| u32::try_from(bytes).expect("a commit is far below 4 GiB");
     for (key, record) in writes {
         let key_length = u16::try_from(key.len()).expect("keys are short");
@@ -423,16 +426,16 @@ fn encode(number: u64, settled: u64, writes: &[Write], buffer: &mut Vec<u8>) {
             }
         }
     }
-    record::seal(buffer, NAME);
+    record::finish(buffer, NAME);
     buffer.resize(buffer.len().next_multiple_of(BLOCK), 0);
 }
 
-/// Collects the intact records of a file by number. What is not a record is passed over block by
-/// block: behind it there may be records that were written earlier or, if it is damaged, later.
-fn search<'a>(file: usize, bytes: &'a [u8], found: &mut BTreeMap<u64, Found<'a>>) {
+/// Collects a file's intact records by number. Skips invalid blocks, because intact records may
+/// follow them.
+fn search<'a>(file: usize, bytes: &'a [u8], found: &mut BTreeMap<u64, ScannedRecord<'a>>) {
     let mut start = 0;
     while start < bytes.len() {
-        let Some((number, settled, writes)) = read(&bytes[start..]) else {
+        let Some((number, checkpointed, writes)) = read(&bytes[start..]) else {
             start += BLOCK;
             continue;
         };
@@ -440,11 +443,11 @@ fn search<'a>(file: usize, bytes: &'a [u8], found: &mut BTreeMap<u64, Found<'a>>
         let end = start + length.next_multiple_of(BLOCK);
         found.insert(
             number,
-            Found {
+            ScannedRecord {
                 file,
                 start,
                 end,
-                settled,
+                checkpointed,
                 writes,
             },
         );
@@ -452,8 +455,8 @@ fn search<'a>(file: usize, bytes: &'a [u8], found: &mut BTreeMap<u64, Found<'a>>
     }
 }
 
-/// The record at the beginning of `bytes`, if there is an intact one: its number, the settled
-/// number, and its writes.
+/// Parses the record at the start of `bytes`. Returns its number, checkpoint position and encoded
+/// writes if it is intact.
 fn read(bytes: &[u8]) -> Option<(u64, u64, &[u8])> {
     let header = bytes.first_chunk::<HEADER>()?;
     if header[1] != Kind::Journal as u8 {
@@ -461,20 +464,20 @@ fn read(bytes: &[u8]) -> Option<(u64, u64, &[u8])> {
     }
     let length = record::announced_length(header);
     let frame = bytes.get(..HEADER.checked_add(length)?)?;
-    let body = record::open(Kind::Journal, NAME, frame).ok()?;
+    let body = record::verify(Kind::Journal, NAME, frame).ok()?;
     let (number, rest) = body.split_first_chunk()?;
-    let (settled, writes) = rest.split_first_chunk()?;
+    let (checkpointed, writes) = rest.split_first_chunk()?;
     Some((
         u64::from_le_bytes(*number),
-        u64::from_le_bytes(*settled),
+        u64::from_le_bytes(*checkpointed),
         writes,
     ))
 }
 
 /// Decodes the writes of a record.
-fn take_writes(mut bytes: &[u8], writes: &mut Vec<Write>) -> Result<(), Problem> {
+fn decode_writes(mut bytes: &[u8], writes: &mut Vec<Write>) -> Result<(), RecordError> {
     while !bytes.is_empty() {
-        let short = || Problem::Contents("a write is cut short".into());
+        let short = || RecordError::Contents("a write is truncated".into());
         let (length, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
         let key = usize::from(u16::from_le_bytes(*length));
         let (key, rest) = rest.split_at_checked(key).ok_or_else(short)?;

@@ -1,20 +1,18 @@
-//! How records are named inside the database.
+//! The database's key space, which all Raft groups share.
 //!
-//! One ordered key space holds every group: the anchor (which proves that the database belongs to
-//! this data folder), the names of the groups, per group a handful of single records, and the log
-//! as runs of consecutive entries. All parts are big-endian, so a scan meets a group's runs in log
-//! order. The writer makes keys, the scan at opening reads them back, and the texts here are what
-//! an operator reads when a record is damaged.
+//! It holds a marker record, the group names, each group's metadata slots, and each group's log. A
+//! log is stored as runs, which are batches of consecutive entries. Keys are big-endian, so a scan
+//! returns runs in log order. Corruption errors use the `Display` form of a key.
 
 use std::fmt;
 
 use sled::IVec;
 
-/// Number of a group inside one database, given out when its name is first seen.
+/// A Raft group's id within one database, assigned when the group is first opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct GroupId(pub(crate) u32);
 
-/// The single records that a group has at most one of.
+/// A kind of metadata record. Each group has at most one record per slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Slot {
     /// The last vote.
@@ -23,40 +21,40 @@ pub(crate) enum Slot {
     Committed = 2,
     /// The last log id that was purged.
     Purged = 3,
-    /// Which snapshot file is the current one.
+    /// The pointer to the current snapshot file.
     Snapshot = 4,
 }
 
-/// The name of a record.
+/// A database key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
-    /// Written once at creation.
-    Anchor,
+    /// The marker record, written once when the database is created.
+    Marker,
     /// Maps a group's name to its number.
     Group(String),
-    /// One of a group's single records.
+    /// A metadata record of a group.
     Slot(GroupId, Slot),
     /// A run of log entries, or one part of a run that is too large for one record.
     Run {
-        /// The group whose log it is.
+        /// The group that owns the log.
         group: GroupId,
         /// Index of the first entry in the run.
         first: u64,
-        /// 0 for the head of the run.
+        /// The part number, starting at 0.
         part: u16,
     },
 }
 
-const ANCHOR: u8 = 1;
+const MARKER: u8 = 1;
 const GROUP: u8 = 2;
 const SLOT: u8 = 3;
 const RUN: u8 = 4;
 
 impl Key {
-    /// The bytes under which the database files the record.
+    /// Encodes the key for the database.
     pub(crate) fn encode(&self) -> IVec {
         match self {
-            Self::Anchor => IVec::from(&[ANCHOR]),
+            Self::Marker => IVec::from(&[MARKER]),
             Self::Group(name) => {
                 let mut bytes = Vec::with_capacity(1 + name.len());
                 bytes.push(GROUP);
@@ -78,11 +76,11 @@ impl Key {
         }
     }
 
-    /// Reads a key back; `None` when no version of this crate writes such a key.
+    /// Decodes a key. Returns `None` if it is malformed.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.split_first()?;
         match *kind {
-            ANCHOR if rest.is_empty() => Some(Self::Anchor),
+            MARKER if rest.is_empty() => Some(Self::Marker),
             GROUP => Some(Self::Group(std::str::from_utf8(rest).ok()?.to_owned())),
             SLOT => {
                 let rest: &[u8; 5] = rest.try_into().ok()?;
@@ -110,12 +108,12 @@ impl Key {
         }
     }
 
-    /// The first key of every group's name record.
+    /// Returns the key prefix of all group name records.
     pub(crate) fn groups_prefix() -> [u8; 1] {
         [GROUP]
     }
 
-    /// What all runs of one group's log begin with.
+    /// Returns the key prefix of a group's log entries.
     pub(crate) fn runs_prefix(group: GroupId) -> [u8; 5] {
         let mut bytes = [RUN; 5];
         bytes[1..].copy_from_slice(&group.0.to_be_bytes());
@@ -126,7 +124,7 @@ impl Key {
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Anchor => write!(f, "anchor of the database"),
+            Self::Marker => write!(f, "marker record of the database"),
             Self::Group(name) => write!(f, "name record of group `{name}`"),
             Self::Slot(group, slot) => {
                 let what = match slot {
@@ -164,9 +162,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_reads_back() {
+    fn keys_round_trip() {
         let keys = [
-            Key::Anchor,
+            Key::Marker,
             Key::Group("europe".into()),
             Key::Slot(GroupId(7), Slot::Vote),
             Key::Slot(GroupId(7), Slot::Snapshot),
@@ -182,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_sort_in_log_order_and_by_group() {
+    fn log_keys_sort_by_group_then_index() {
         let run = |group, first, part| {
             Key::Run {
                 group: GroupId(group),
@@ -197,11 +195,11 @@ mod tests {
     }
 
     #[test]
-    fn strange_keys_are_refused() {
+    fn malformed_keys_are_rejected() {
         for bytes in [
             &[][..],
             &[9],
-            &[ANCHOR, 0],
+            &[MARKER, 0],
             &[SLOT, 0, 0, 0, 0, 77],
             &[RUN; 14],
             &[RUN; 16],

@@ -1,14 +1,13 @@
-//! How bytes are kept: Raft log, vote, committed index and snapshots of every group of a node.
+//! Durable storage for the Raft log, vote, committed index and snapshots of a node's groups.
 //!
 //! ```text
 //! raft ──► LogStore ──► writer thread ──► journal, fdatasync ──► acknowledgement
-//!     │                        └──► now and then: checkpoint thread ──► sled, fdatasync
-//!     └──► SnapshotStore ──► file, fsync ──► writer thread (which file is current)
+//!     │                        └──► periodically: checkpoint thread ──► sled, fdatasync
+//!     └──► SnapshotStore ──► file, fsync ──► writer thread (snapshot pointer)
 //! ```
-//! `flotilla-raft` opens one [`Storage`] per node and one [`LogStore`] and [`SnapshotStore`] per
-//! group; all groups share one journal, one database and the threads that write them. Nothing is
-//! acknowledged before it is on the disk, nothing is read back unchecked, and nothing here knows what the
-//! entries mean.
+//! `flotilla-raft` opens one [`Storage`] per node, and one [`LogStore`] and [`SnapshotStore`] per
+//! group. All groups share one journal, one database and their threads. Writes are acknowledged
+//! only once durable, and every read verifies a checksum. Entry payloads are opaque to this crate.
 
 mod checkpoint;
 mod database;
@@ -44,7 +43,7 @@ use crate::checkpoint::Backlog;
 use crate::database::Database;
 use crate::disk::Disk;
 use crate::fault::HealthCell;
-pub use crate::fault::{Damage, Fault, Health, OpenError, Problem};
+pub use crate::fault::{Corruption, Health, OpenError, RecordError, StoreError};
 pub use crate::identity::{FORMAT, Identity, check_format, stored_format};
 use crate::identity::{FolderLock, Layout};
 use crate::journal::Journal;
@@ -64,41 +63,41 @@ pub struct Storage {
     inner: Arc<Inner>,
 }
 
-/// What all handles share.
+/// State shared by all handles of a store.
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) layout: Layout,
     pub(crate) queue: Arc<Queue>,
     pub(crate) health: Arc<HealthCell>,
-    /// The read side; `None` once closed.
+    /// The database's read handle, or `None` after closing.
     tree: RwLock<Option<Tree>>,
-    /// What ends with the store: the thread, and the lock of the folder. Taken by whoever closes.
-    ending: Mutex<Option<(Hands, Option<FolderLock>)>>,
-    /// Who writes under simulation; `None` for a thread.
+    /// The writer and the folder lock. The first call to `close` takes them.
+    resources: Mutex<Option<(WriterMode, Option<FolderLock>)>>,
+    /// The writer under simulation, or `None` if a thread owns it.
     #[cfg(feature = "simulation")]
-    here: Option<Arc<Mutex<Writer>>>,
-    /// Open groups; held while a group is being opened.
+    inline_writer: Option<Arc<Mutex<Writer>>>,
+    /// The open groups. The lock also serializes the assignment of group ids.
     groups: Mutex<BTreeSet<GroupId>>,
     identity: Mutex<Identity>,
 }
 
-/// Who commits.
+/// The execution context of the writer.
 #[derive(Debug)]
-enum Hands {
-    /// A thread of its own.
+enum WriterMode {
+    /// A dedicated writer thread.
     Thread(JoinHandle<()>),
-    /// Whoever pushes or, for what nobody waits for, a task.
+    /// Under simulation, blocking callers run the writer inline, and a task handles all other jobs.
     #[cfg(feature = "simulation")]
-    Here,
+    Inline,
 }
 
 impl Storage {
-    /// Opens a node's data folder, or makes it. Checks what it reads; blocks on the disk.
+    /// Opens or creates a node's data folder, and replays its journal. Blocks on disk I/O.
     pub fn open(path: impl AsRef<Path>, identity: Identity) -> Result<Self, OpenError> {
         Self::open_with(path.as_ref(), Disk::System, identity, |_, _| {})
     }
 
-    /// Opens a data folder with a defect, to prove that a test finds it.
+    /// Opens a data folder with an injected fault, for testing.
     #[cfg(any(test, feature = "planted-bugs"))]
     pub fn open_planted(
         path: impl AsRef<Path>,
@@ -116,8 +115,8 @@ impl Storage {
         )
     }
 
-    /// Opens a node's data folder on a disk in memory. Everything is done on the threads of the current
-    /// runtime, in its time; without one it panics.
+    /// Opens a data folder on a simulated disk, using the current tokio runtime and its clock.
+    /// Panics outside a runtime.
     #[cfg(feature = "simulation")]
     pub fn open_simulated(
         path: impl AsRef<Path>,
@@ -147,27 +146,27 @@ impl Storage {
             handles::reserve();
         }
         let lock = identity::lock(&layout)?;
-        let known = identity::read(&layout)?;
-        if let Some(known) = &known {
-            identity::check(&layout, known, &identity)?;
+        let stored = identity::read(&layout)?;
+        if let Some(stored) = &stored {
+            identity::check(&layout, stored, &identity)?;
         }
-        let mut database = Database::open(&layout, known.is_some())?;
-        let (mut journal, writes) = Journal::open(&layout, known.is_some())?;
-        if known.is_none() && !writes.is_empty() {
+        let mut database = Database::open(&layout, stored.is_some())?;
+        let (mut journal, writes) = Journal::open(&layout, stored.is_some())?;
+        if stored.is_none() && !writes.is_empty() {
             let what = "it holds a journal, but the file `identity` is missing";
             return Err(identity::lost(&layout, what));
         }
-        let cluster = known.as_ref().and_then(|known| known.cluster.clone());
+        let cluster = stored.as_ref().and_then(|stored| stored.cluster.clone());
         let identity = Identity {
             cluster: identity.cluster.or(cluster),
             node: identity.node,
         };
-        if known.as_ref() != Some(&identity) {
+        if stored.as_ref() != Some(&identity) {
             identity::write(&layout, &identity)?;
         }
-        // What the last process did not get around to.
+        // Replay the writes that the previous process did not checkpoint.
         database.store(writes.iter().map(|(key, record)| (key, record.as_deref())))?;
-        journal.settle(journal.next());
+        journal.mark_checkpointed(journal.next());
         journal.close()?;
         prepare(&mut journal, &mut database);
 
@@ -175,8 +174,8 @@ impl Storage {
         let queue = Arc::new(Queue::new(Arc::clone(&health)));
         let tree = database.reader();
         #[cfg(feature = "simulation")]
-        let mut here = None;
-        let hands = match &layout.disk {
+        let mut inline_writer = None;
+        let mode = match &layout.disk {
             Disk::System => {
                 let starting = "cannot start a thread for";
                 let backlog = Backlog::start(database, Arc::clone(&health))
@@ -186,16 +185,20 @@ impl Storage {
                     .name("storage-writer".into())
                     .spawn(move || writer.run())
                     .map_err(identity::failed(starting, path))?;
-                Hands::Thread(thread)
+                WriterMode::Thread(thread)
             }
             #[cfg(feature = "simulation")]
             Disk::Simulated(disk) => {
                 let backlog = Backlog::simulated(database, disk.clone());
                 let writer = Writer::new(journal, backlog, Arc::clone(&queue), Arc::clone(&health));
                 let writer = Arc::new(Mutex::new(writer));
-                here = Some(Arc::clone(&writer));
-                tokio::spawn(write_here(disk.clone(), Arc::clone(&queue), writer));
-                Hands::Here
+                inline_writer = Some(Arc::clone(&writer));
+                tokio::spawn(run_simulated_writer(
+                    disk.clone(),
+                    Arc::clone(&queue),
+                    writer,
+                ));
+                WriterMode::Inline
             }
         };
         let inner = Inner {
@@ -203,9 +206,9 @@ impl Storage {
             queue,
             health,
             tree: RwLock::new(Some(tree)),
-            ending: Mutex::new(Some((hands, lock))),
+            resources: Mutex::new(Some((mode, lock))),
             #[cfg(feature = "simulation")]
-            here,
+            inline_writer,
             groups: Mutex::default(),
             identity: Mutex::new(identity),
         };
@@ -214,9 +217,9 @@ impl Storage {
         })
     }
 
-    /// Opens a group: its log and its snapshots. Every record of the group is checked.
+    /// Opens a Raft group's log and snapshots, and verifies all their records.
     ///
-    /// A group can be open once; it is free again when all its handles are dropped.
+    /// Opening the same group again fails until all its handles are dropped.
     pub fn group<C: RaftTypeConfig>(
         &self,
         name: &str,
@@ -240,16 +243,17 @@ impl Storage {
         Ok(())
     }
 
-    /// Whose folder this is.
+    /// Returns the cluster and node that own the folder.
     pub fn identity(&self) -> Identity {
         lock(&self.inner.identity).clone()
     }
 
-    /// A small text beside the store's own files, or `None` if there is none of this name.
+    /// Reads a file written by [`Self::write_metadata`]. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// It cannot be read, or is not what was written.
-    pub fn note(&self, name: &str) -> io::Result<Option<String>> {
+    ///
+    /// Fails on an I/O error or an invalid checksum.
+    pub fn read_metadata(&self, name: &str) -> io::Result<Option<String>> {
         let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let layout = &self.inner.layout;
         let bytes = match layout.disk.read(&layout.root.join(name)) {
@@ -258,95 +262,98 @@ impl Storage {
             Err(error) => return Err(error),
         };
         let text = String::from_utf8(bytes).map_err(|error| damaged(error.to_string()))?;
-        let body = identity::unseal(&text).map_err(|problem| damaged(problem.to_string()))?;
+        let body =
+            identity::verify_checksum(&text).map_err(|problem| damaged(problem.to_string()))?;
         Ok(Some(body.to_owned()))
     }
 
-    /// Writes a small text of whole lines beside the store's own files, durably, in the place of the one before.
+    /// Atomically and durably replaces a small checksummed file in the data folder. `text` must end
+    /// with a newline.
     ///
     /// # Errors
-    /// It cannot be written.
-    pub fn set_note(&self, name: &str, text: &str) -> io::Result<()> {
+    ///
+    /// Fails on an I/O error.
+    pub fn write_metadata(&self, name: &str, text: &str) -> io::Result<()> {
         use std::io::Write as _;
         let layout = &self.inner.layout;
         let fresh = layout.root.join(format!("{name}.new"));
         let mut file = layout.disk.create(&fresh)?;
-        file.write_all(identity::seal(text.to_owned()).as_bytes())?;
+        file.write_all(identity::append_checksum(text.to_owned()).as_bytes())?;
         file.sync_all()?;
         layout.disk.rename(&fresh, &layout.root.join(name))?;
         layout.disk.sync_folder(&layout.root)
     }
 
-    /// Whether this store is on a simulated disk. Then its blocking calls are short, and must not be given
-    /// to other threads, which are outside of the simulated time.
+    /// Returns whether the disk is simulated. If so, blocking calls must run inline, because other
+    /// threads do not follow virtual time.
     pub fn is_simulated(&self) -> bool {
         self.inner.layout.disk.is_simulated()
     }
 
-    /// Whether the store works, and how fast the disk is.
+    /// Returns the failure state and commit latency.
     pub fn health(&self) -> Health {
         self.inner.health.report()
     }
 
-    /// Changes once, from `None` to the reason, when the store has failed and refuses all work.
-    pub fn watch_failure(&self) -> watch::Receiver<Option<Fault>> {
+    /// Returns a channel that changes once, from `None` to the error, when the store fails.
+    pub fn watch_failure(&self) -> watch::Receiver<Option<StoreError>> {
         self.inner.health.watch()
     }
 
-    /// Writes what is waiting, brings the database up to date, and closes the folder. Handles that still exist get
-    /// [`Fault::Closed`].
+    /// Flushes queued writes, runs a checkpoint and closes the folder. Remaining handles get
+    /// [`StoreError::Closed`].
     pub fn close(self) {
         self.inner.close();
     }
 }
 
 impl Inner {
-    /// Hands an operation over and blocks until it is durable. Not for async callers.
-    pub(crate) fn run(&self, op: Op) -> Result<(), Fault> {
+    /// Queues an operation and blocks until it is durable. Do not call it from async code.
+    pub(crate) fn run(&self, op: Op) -> Result<(), StoreError> {
         self.queue.run(op, || {
             #[cfg(feature = "simulation")]
             self.write_now();
         })
     }
 
-    /// Does what waits, under simulation; tells whether that was the last.
+    /// Runs one commit of the simulated writer. Returns true once the queue is closed and empty.
     #[cfg(feature = "simulation")]
     fn write_now(&self) -> bool {
-        self.here
+        self.inline_writer
             .as_ref()
             .is_none_or(|writer| lock(writer).run_once(virtual_now()))
     }
 
-    /// The database for reading.
-    pub(crate) fn reader(&self) -> Result<Tree, Fault> {
+    /// Returns a read handle of the database, unless the store has failed or closed.
+    pub(crate) fn reader(&self) -> Result<Tree, StoreError> {
         self.health.check()?;
         let tree = self.tree.read().unwrap_or_else(PoisonError::into_inner);
-        tree.clone().ok_or(Fault::Closed)
+        tree.clone().ok_or(StoreError::Closed)
     }
 
-    /// Whether the store still takes work.
+    /// Returns whether the store still accepts operations.
     pub(crate) fn is_open(&self) -> bool {
         self.reader().is_ok() && !self.queue.is_closed()
     }
 
-    /// Frees a group whose handles are gone.
+    /// Marks a group as closed after its last handle is dropped.
     pub(crate) fn release(&self, group: GroupId) {
         lock(&self.groups).remove(&group);
     }
 
     fn close(&self) {
-        let Some((hands, folder_lock)) = lock(&self.ending).take() else {
+        let Some((mode, folder_lock)) = lock(&self.resources).take() else {
             return;
         };
         self.queue.close();
-        match hands {
-            Hands::Thread(thread) => {
+        match mode {
+            WriterMode::Thread(thread) => {
                 if thread.join().is_err() {
-                    tracing::error!("the storage writer ended in a panic");
+                    tracing::error!("the storage writer panicked");
                 }
             }
             #[cfg(feature = "simulation")]
-            Hands::Here => while !self.write_now() {},
+            WriterMode::Inline => while !self.write_now() {},
         }
         *self.tree.write().unwrap_or_else(PoisonError::into_inner) = None;
         drop(folder_lock);
@@ -359,9 +366,9 @@ impl Drop for Inner {
     }
 }
 
-/// Stands in for the writer thread: commits after the time that the disk takes.
+/// Replaces the writer thread under simulation. Delays each commit by the simulated disk latency.
 #[cfg(feature = "simulation")]
-async fn write_here(
+async fn run_simulated_writer(
     disk: simulation::SimulatedDisk,
     queue: Arc<Queue>,
     writer: Arc<Mutex<Writer>>,
@@ -386,7 +393,7 @@ async fn write_here(
     }
 }
 
-/// The runtime's time, which a simulation sets; at the end of a runtime, the machine's.
+/// Returns tokio's virtual time, or the system's monotonic time outside a runtime.
 #[cfg(feature = "simulation")]
 fn virtual_now() -> std::time::Instant {
     match tokio::runtime::Handle::try_current() {

@@ -1,9 +1,9 @@
-//! The Raft log of one group, as openraft sees it.
+//! The openraft log storage of one group.
 //!
-//! A [`LogStore`] encodes entries once, keeps the newest of them decoded for replication and
-//! apply, and hands the bytes to the writer thread. Vote, purged and last log id are answered from
-//! memory; older entries are read from the database. The state has one lock, held for memory work
-//! only, shared by the clones that openraft's core, replication and apply tasks own.
+//! A [`LogStore`] encodes each entry once and queues it for the writer thread. It serves recent
+//! entries, the vote and the log bounds from memory, and older entries from the database. The
+//! openraft core, replication and apply tasks share its state through one lock, which is never held
+//! during I/O.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -19,21 +19,20 @@ use openraft::{OptionalSend, RaftLogReader, RaftTypeConfig};
 
 use crate::Inner;
 use crate::database;
-use crate::fault::{Fault, Problem, damage};
+use crate::fault::{RecordError, StoreError, damage};
 use crate::keys::{GroupId, Key, Slot};
-use crate::queue::{Done, Encoded, Job, Link, Op};
+use crate::queue::{Callback, Encoded, Job, Op, Progress};
 use crate::record::{self, Kind};
 use crate::run::{decode, encode, read_run};
 use crate::writer::ENTRY_MAX;
 
-/// Encoded size of the entries kept decoded in memory. Followers further behind than this are fed
-/// from the database.
+/// Capacity of the entry cache, in encoded bytes. Older entries are read from the database.
 ///
-/// Tests use little, so that they meet both sources in one answer.
+/// Tests use a small cache, so that one read spans both sources.
 const CACHE_BYTES: usize = if cfg!(test) { 4096 } else { 8 * 1024 * 1024 };
 
-/// Encoded size of one answer to a reader that takes a part of what it asked for.
-const ANSWER_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum encoded bytes returned by `limited_get_log_entries`.
+const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The log of one group. Clones share it.
 pub struct LogStore<C: RaftTypeConfig> {
@@ -51,44 +50,44 @@ impl<C: RaftTypeConfig> Clone for LogStore<C> {
 impl<C: RaftTypeConfig> Debug for LogStore<C> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LogStore")
-            .field("group", &self.shared.membership.name)
+            .field("group", &self.shared.guard.name)
             .finish_non_exhaustive()
     }
 }
 
-/// Marks a group as open until the last handle is gone.
+/// Marks a group as open until its last handle is dropped.
 #[derive(Debug)]
-pub(crate) struct Membership {
+pub(crate) struct GroupGuard {
     pub(crate) inner: Arc<Inner>,
     pub(crate) group: GroupId,
     pub(crate) name: String,
 }
 
-impl Drop for Membership {
+impl Drop for GroupGuard {
     fn drop(&mut self) {
         self.inner.release(self.group);
     }
 }
 
 pub(crate) struct Shared<C: RaftTypeConfig> {
-    pub(crate) membership: Arc<Membership>,
-    pub(crate) link: Arc<Link>,
+    pub(crate) guard: Arc<GroupGuard>,
+    pub(crate) progress: Arc<Progress>,
     pub(crate) state: Mutex<State<C>>,
 }
 
-/// What is known about the log without reading it.
+/// The log's in-memory metadata and entry cache.
 pub(crate) struct State<C: RaftTypeConfig> {
     pub(crate) vote: Option<VoteOf<C>>,
     pub(crate) committed: Option<LogIdOf<C>>,
     pub(crate) purged: Option<LogIdOf<C>>,
-    /// The last entry, or what was purged if there is none.
+    /// The id of the last entry, or the last purged id if the log is empty.
     pub(crate) last: Option<LogIdOf<C>>,
-    /// Index of the first entry that is present, if any is.
+    /// Index of the first entry. Meaningless while the log is empty.
     pub(crate) first: u64,
-    /// The newest entries without a hole, up to the last one.
+    /// A contiguous suffix of the log.
     cache: VecDeque<Cached<C>>,
     cache_bytes: usize,
-    /// Counts what makes entries disappear, so that a reader notices.
+    /// Number of truncations and purges. A reader retries if it changes during a read.
     removals: u64,
 }
 
@@ -152,31 +151,31 @@ impl<C: RaftTypeConfig> LogStore<C> {
     }
 
     fn inner(&self) -> &Inner {
-        &self.shared.membership.inner
+        &self.shared.guard.inner
     }
 
     fn group(&self) -> GroupId {
-        self.shared.membership.group
+        self.shared.guard.group
     }
 
-    /// Hands a job to the writer and waits until it is durable.
-    async fn durably(&self, op: Op) -> Result<(), Fault> {
+    /// Queues an operation and waits until it is durable.
+    async fn write_durably(&self, op: Op) -> Result<(), StoreError> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let done: Done = Box::new(move |outcome| {
-            // The receiver is gone only if the caller gave up waiting.
+        let done: Callback = Box::new(move |outcome| {
+            // Sending fails only if the caller was cancelled.
             let _ = sender.send(outcome);
         });
         self.inner().queue.push(Job {
             op,
             durable: true,
             done: Some(done),
-            room: None,
+            permit: None,
         })?;
-        receiver.await.unwrap_or(Err(Fault::Closed))
+        receiver.await.unwrap_or(Err(StoreError::Closed))
     }
 
-    /// Entries of `[from, to)` that left the cache, in log order.
-    fn read_database(&self, from: u64, to: u64, limit: usize) -> Result<Vec<C::Entry>, Fault> {
+    /// Reads the entries `[from, to)` from the database, up to about `limit` bytes.
+    fn read_database(&self, from: u64, to: u64, limit: usize) -> Result<Vec<C::Entry>, StoreError> {
         let tree = self.inner().reader()?;
         let group = self.group();
         let failed = |error: sled::Error| database::sled_failed("read", &error);
@@ -228,7 +227,7 @@ impl<C: RaftTypeConfig> LogStore<C> {
         Ok(entries)
     }
 
-    fn read(&self, range: impl RangeBounds<u64>, limit: usize) -> Result<Vec<C::Entry>, Fault>
+    fn read(&self, range: impl RangeBounds<u64>, limit: usize) -> Result<Vec<C::Entry>, StoreError>
     where
         C::Entry: Clone,
     {
@@ -265,17 +264,18 @@ impl<C: RaftTypeConfig> LogStore<C> {
             }
             let read_to = from + entries.len() as u64;
             if read_to < cold_to && (limit == usize::MAX || entries.is_empty()) {
-                // Nothing was removed meanwhile, so the entry should have been there.
+                // No truncation or purge happened during the read, so the missing entry is
+                // corruption.
                 let key = Key::Run {
                     group: self.group(),
                     first: read_to,
                     part: 0,
                 };
-                return Err(damage(&key, Problem::Missing));
+                return Err(damage(&key, RecordError::Missing));
             }
             if read_to == cold_to && cold_to < to && limit == usize::MAX {
                 if state.cache_first() > cold_to {
-                    // The cache moved on while the database was read.
+                    // The cache evicted entries during the database read, so retry.
                     continue;
                 }
                 entries.extend(cached_entries(&state, cold_to, to, limit));
@@ -333,7 +333,7 @@ where
         start: u64,
         end: u64,
     ) -> Result<Vec<C::Entry>, io::Error> {
-        Ok(self.read(start..end, ANSWER_BYTES)?)
+        Ok(self.read(start..end, READ_BYTES_MAX)?)
     }
 }
 
@@ -361,8 +361,8 @@ where
         let key = Key::Slot(self.group(), Slot::Vote).encode();
         let mut record = record::begin(Kind::Vote, 16);
         encode(vote, &mut record)?;
-        record::seal(&mut record, &key);
-        self.durably(Op::Put { key, record }).await?;
+        record::finish(&mut record, &key);
+        self.write_durably(Op::Put { key, record }).await?;
         self.state().vote = Some(vote.clone());
         Ok(())
     }
@@ -370,8 +370,8 @@ where
     async fn save_committed(&mut self, committed: Option<LogIdOf<C>>) -> Result<(), io::Error> {
         self.inner().health.check()?;
         {
-            let link = &self.shared.link;
-            let mut lazy = link
+            let progress = &self.shared.progress;
+            let mut lazy = progress
                 .committed
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner);
@@ -380,7 +380,7 @@ where
             lazy.1 = true;
         }
         self.state().committed = committed;
-        self.inner().queue.remind();
+        self.inner().queue.mark_committed_dirty();
         Ok(())
     }
 
@@ -402,7 +402,7 @@ where
             encode(&entry, &mut encoded.bytes)?;
             let size = encoded.bytes.len() - start - 4;
             let length = u32::try_from(size).ok().filter(|_| size <= ENTRY_MAX);
-            let length = length.ok_or(Fault::TooLarge {
+            let length = length.ok_or(StoreError::TooLarge {
                 size,
                 limit: ENTRY_MAX,
             })?;
@@ -416,8 +416,8 @@ where
         };
         encoded.first = first.entry.index();
         let last = last.entry.log_id();
-        let room = self.inner().queue.reserve(encoded.bytes.len()).await?;
-        let done: Done =
+        let permit = self.inner().queue.reserve(encoded.bytes.len()).await?;
+        let done: Callback =
             Box::new(move |outcome| callback.io_completed(outcome.map_err(io::Error::from)));
 
         let mut state = self.state();
@@ -430,7 +430,7 @@ where
             op,
             durable: true,
             done: Some(done),
-            room: Some(room),
+            permit: Some(permit),
         })?;
         if state.last.is_none() {
             state.first = fresh.first().map_or(0, |cached| cached.entry.index());
@@ -438,7 +438,7 @@ where
         state.last = Some(last);
         state.cache_bytes += fresh.iter().map(|cached| cached.size).sum::<usize>();
         state.cache.extend(fresh);
-        let applied = self.shared.link.applied.load(Ordering::Acquire);
+        let applied = self.shared.progress.applied.load(Ordering::Acquire);
         while state.cache_bytes > CACHE_BYTES
             && state
                 .cache
@@ -477,7 +477,7 @@ where
             from
         };
         Ok(self
-            .durably(Op::Truncate {
+            .write_durably(Op::Truncate {
                 group: self.group(),
                 from,
             })
@@ -488,7 +488,7 @@ where
         let key = Key::Slot(self.group(), Slot::Purged).encode();
         let mut record = record::begin(Kind::Purged, 16);
         encode(&log_id, &mut record)?;
-        record::seal(&mut record, &key);
+        record::finish(&mut record, &key);
 
         let upto = log_id.index;
         let mut state = self.state();
@@ -499,7 +499,7 @@ where
         {
             return Ok(());
         }
-        // Later writes are queued behind this one, so it need not be waited for.
+        // The queue preserves write order, so the caller need not wait for the purge.
         let op = Op::Purge {
             group: self.group(),
             upto,
@@ -509,7 +509,7 @@ where
             op,
             durable: false,
             done: None,
-            room: None,
+            permit: None,
         })?;
         while state
             .cache
@@ -528,13 +528,15 @@ where
     }
 }
 
-/// Refuses entries that do not follow the last one, or each other, without a hole.
-fn check_order<C: RaftTypeConfig>(state: &State<C>, fresh: &[Cached<C>]) -> Result<(), Fault> {
+/// Checks that the new entries extend the log with consecutive indices.
+fn check_order<C: RaftTypeConfig>(state: &State<C>, fresh: &[Cached<C>]) -> Result<(), StoreError> {
     let mut expected = state.next();
     for cached in fresh {
         let found = cached.entry.index();
         match expected {
-            Some(expected) if expected != found => return Err(Fault::Hole { expected, found }),
+            Some(expected) if expected != found => {
+                return Err(StoreError::Hole { expected, found });
+            }
             _ => expected = Some(found + 1),
         }
     }

@@ -1,9 +1,8 @@
-//! Opening a group: reading back and checking every record it has.
+//! Loads and verifies all records of a Raft group when it is opened.
 //!
-//! Runs once per group at start, on the caller's thread. The checked index of runs goes to the
-//! writer, what the log knows by heart goes to the [`LogStore`]. Whatever is damaged or missing is
-//! reported by name; nothing is repaired by guessing. Runs that a purge had not deleted yet when
-//! the process ended are handed to the writer as garbage.
+//! This runs on the caller's thread. The writer receives the index of entry runs, and the
+//! [`LogStore`] receives the log's metadata. Corrupt or missing records cause an error and are
+//! never repaired. The writer also deletes purged runs that the previous process left behind.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,10 +14,10 @@ use serde::de::DeserializeOwned;
 use sled::IVec;
 
 use crate::database::{self, sled_failed};
-use crate::fault::{OpenError, Problem, damage, describe};
+use crate::fault::{OpenError, RecordError, damage, describe};
 use crate::keys::{GroupId, Key, Slot};
-use crate::log::{LogStore, Membership, Shared, State};
-use crate::queue::{Link, Op, Run};
+use crate::log::{GroupGuard, LogStore, Shared, State};
+use crate::queue::{Op, Progress, Run};
 use crate::record::{self, Kind};
 use crate::run::{decode, encode, read_run};
 use crate::snapshot::{Pointer, SnapshotStore, open_error};
@@ -47,23 +46,23 @@ pub(crate) fn group<C: RaftTypeConfig>(
         });
     }
     drop(groups);
-    // From here on the membership frees the group again, on every way out.
-    let membership = Arc::new(Membership {
+    // Dropping the guard releases the group, also on an early return.
+    let guard = Arc::new(GroupGuard {
         inner: Arc::clone(inner),
         group,
         name: name.to_owned(),
     });
-    // An earlier handle of this group may have left something for later, and the database is behind.
-    inner.run(Op::Settle)?;
+    // An earlier handle of this group may have left writes that are not in the database yet.
+    inner.run(Op::Checkpoint)?;
 
     let vote: Option<VoteOf<C>> = slot(&tree, group, Slot::Vote, Kind::Vote)?;
     let committed: Option<Option<LogIdOf<C>>> =
         slot(&tree, group, Slot::Committed, Kind::Committed)?;
     let purged: Option<LogIdOf<C>> = slot(&tree, group, Slot::Purged, Kind::Purged)?;
     let pointer: Option<Pointer> = slot(&tree, group, Slot::Snapshot, Kind::Snapshot)?;
-    let scan = scan::<C>(&tree, &membership, purged.as_ref())?;
+    let scan = scan::<C>(&tree, &guard, purged.as_ref())?;
 
-    let link = Arc::new(Link::default());
+    let progress = Arc::new(Progress::default());
     let runs = scan.runs;
     let first = match (&purged, runs.first_key_value()) {
         (Some(purged), _) => purged.index + 1,
@@ -71,20 +70,20 @@ pub(crate) fn group<C: RaftTypeConfig>(
         (None, None) => 0,
     };
     let last = scan.last.or_else(|| purged.clone());
-    let adopt = Op::Adopt {
+    let register = Op::Register {
         group,
-        link: Arc::clone(&link),
+        progress: Arc::clone(&progress),
         runs,
         garbage: scan.garbage,
     };
-    inner.run(adopt)?;
-    let snapshots = SnapshotStore::open(Arc::clone(&membership), pointer)?;
+    inner.run(register)?;
+    let snapshots = SnapshotStore::open(Arc::clone(&guard), pointer)?;
     let state = Mutex::new(State::new(vote, committed.flatten(), purged, last, first));
     Ok((
         LogStore {
             shared: Arc::new(Shared {
-                membership,
-                link,
+                guard,
+                progress,
                 state,
             }),
         },
@@ -92,18 +91,18 @@ pub(crate) fn group<C: RaftTypeConfig>(
     ))
 }
 
-/// The group's number, given out durably if the name is new.
+/// Returns the group's id, and durably assigns one if the name is new.
 fn number(inner: &Inner, tree: &Tree, name: &str) -> Result<GroupId, OpenError> {
     let mut next = 1;
     for found in tree.scan_prefix(Key::groups_prefix()) {
         let (bytes, value) = found.map_err(|error| sled_failed("read", &error))?;
-        let damaged = |key: &Key, problem| OpenError::Damaged(describe(key, &bytes, problem));
+        let damaged = |key: &Key, problem| OpenError::Corrupt(describe(key, &bytes, problem));
         let Some(key @ Key::Group(_)) = Key::decode(&bytes) else {
-            let why = Problem::Contents("its name is not text".into());
+            let why = RecordError::Contents("its name is not text".into());
             return Err(damaged(&Key::Group("?".into()), why));
         };
-        let body =
-            record::open(Kind::Group, &bytes, &value).map_err(|problem| damaged(&key, problem))?;
+        let body = record::verify(Kind::Group, &bytes, &value)
+            .map_err(|problem| damaged(&key, problem))?;
         let number: u32 = decode(&key, body).map_err(open_error)?;
         if key == Key::Group(name.to_owned()) {
             return Ok(GroupId(number));
@@ -113,10 +112,10 @@ fn number(inner: &Inner, tree: &Tree, name: &str) -> Result<GroupId, OpenError> 
     let key = Key::Group(name.to_owned()).encode();
     let mut record = record::begin(Kind::Group, 5);
     encode(&next, &mut record)?;
-    record::seal(&mut record, &key);
+    record::finish(&mut record, &key);
     inner.run(Op::Put { key, record })?;
-    // The next name that is opened has to find this one in the database.
-    inner.run(Op::Settle)?;
+    // Checkpoint now, because the next id assignment scans the database.
+    inner.run(Op::Checkpoint)?;
     Ok(GroupId(next))
 }
 
@@ -131,8 +130,8 @@ fn slot<T: DeserializeOwned>(
     let Some(record) = database::read(tree, &bytes)? else {
         return Ok(None);
     };
-    let body = record::open(kind, &bytes, &record)
-        .map_err(|problem| OpenError::Damaged(describe(&key, &bytes, problem)))?;
+    let body = record::verify(kind, &bytes, &record)
+        .map_err(|problem| OpenError::Corrupt(describe(&key, &bytes, problem)))?;
     decode(&key, body).map(Some).map_err(open_error)
 }
 
@@ -142,13 +141,13 @@ struct Scan<C: RaftTypeConfig> {
     last: Option<LogIdOf<C>>,
 }
 
-/// Checks every run of a log, and that together they leave no gap.
+/// Verifies all stored entries of a log, and checks that their indices have no gap.
 fn scan<C: RaftTypeConfig>(
     tree: &Tree,
-    membership: &Membership,
+    guard: &GroupGuard,
     purged: Option<&LogIdOf<C>>,
 ) -> Result<Scan<C>, OpenError> {
-    let group = membership.group;
+    let group = guard.group;
     let live = purged.map_or(0, |purged| purged.index + 1);
     let mut scan = Scan {
         runs: BTreeMap::new(),
@@ -165,7 +164,7 @@ fn scan<C: RaftTypeConfig>(
             && part > 0
             && first < live
         {
-            // The head of a long purged entry is deleted before its parts.
+            // This part belongs to a purged multi-part entry whose first part is already deleted.
             scan.garbage.push(bytes);
             continue;
         }
@@ -175,7 +174,7 @@ fn scan<C: RaftTypeConfig>(
         let mut last = None;
         for entry in run.entries() {
             let entry =
-                entry.map_err(|problem| OpenError::Damaged(describe(&run.key, &bytes, problem)))?;
+                entry.map_err(|problem| OpenError::Corrupt(describe(&run.key, &bytes, problem)))?;
             last = Some(entry);
             count += 1;
         }
@@ -197,7 +196,7 @@ fn scan<C: RaftTypeConfig>(
             && (run.first > expected || !scan.runs.is_empty())
         {
             return Err(OpenError::Gap {
-                group: membership.name.clone(),
+                group: guard.name.clone(),
                 after: expected.saturating_sub(1),
                 found: run.first,
             });
@@ -224,7 +223,7 @@ fn is_part(found: &Result<(IVec, IVec), sled::Error>) -> bool {
     }
 }
 
-/// The log id in the last entry of a run, which must fit the run's place in the log.
+/// Decodes the log id of a run's last entry, and checks that it has the expected `index`.
 fn last_log_id<C: RaftTypeConfig>(
     key: &Key,
     entry: &[u8],
@@ -234,7 +233,7 @@ fn last_log_id<C: RaftTypeConfig>(
     let found = entry.index();
     if found != index {
         let why = format!("the entry at index {index} says it is at index {found}");
-        let fault = damage(key, Problem::Contents(why));
+        let fault = damage(key, RecordError::Contents(why));
         return Err(open_error(fault));
     }
     Ok(entry.log_id())

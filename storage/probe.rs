@@ -1,8 +1,8 @@
-//! A group in plain words, for tests that must not know openraft: the power-cut test and the bench.
+//! A simplified Raft group API for the power-cut test and the benchmark, which do not depend on
+//! openraft.
 //!
-//! Entries are text with a term and an index; everything else goes through [`LogStore`] and
-//! [`SnapshotStore`] exactly as openraft would drive them. Only exists with the feature
-//! `planted-bugs`.
+//! Entries are strings with a term and an index. All calls use [`LogStore`] and [`SnapshotStore`]
+//! as openraft does. Requires the `planted-bugs` feature.
 
 use std::future::Future;
 use std::io;
@@ -17,33 +17,33 @@ use openraft::{EntryPayload, RaftLogReader, RaftTypeConfig, Vote};
 use crate::{LogStore, OpenError, SnapshotStore, Storage};
 
 openraft::declare_raft_types!(
-    /// Entries are text, nodes are numbers.
+    /// An openraft type configuration with string payloads and numeric node ids.
     pub Types: D = String, R = String
 );
 
 /// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place in the log.
+    /// The log index.
     pub index: u64,
     /// The term of the leader that proposed it.
     pub term: u64,
-    /// What it says.
+    /// The payload.
     pub text: String,
 }
 
-/// All that a group remembers, besides its snapshot.
+/// A group's persistent state, except for its snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
     /// Term of the last vote.
     pub vote: Option<u64>,
     /// Last index known to be committed.
     pub committed: Option<u64>,
-    /// Term and index of what was purged last.
+    /// Term and index of the last purged entry.
     pub purged: Option<(u64, u64)>,
-    /// Term and index of the end of the log, as answered without reading it.
+    /// Term and index of the last entry, according to the log's metadata.
     pub last: Option<(u64, u64)>,
-    /// The entries, read one and all.
+    /// All entries of the log.
     pub entries: Vec<Entry>,
 }
 
@@ -61,7 +61,7 @@ impl Probe {
         Ok(Self { log, snapshots })
     }
 
-    /// Appends entries. The outer future ends when they are queued and readable, the inner one when
+    /// Appends entries. The outer future resolves once they are readable, and the inner future once
     /// they are durable.
     pub async fn append(
         &mut self,
@@ -83,14 +83,14 @@ impl Probe {
         })
     }
 
-    /// Removes all entries after this one, durably.
+    /// Durably removes all entries after `last`, given as term and index.
     pub async fn truncate_after(&mut self, last: Option<(u64, u64)>) -> io::Result<()> {
         self.log
             .truncate_after(last.map(|(term, index)| log_id(term, index)))
             .await
     }
 
-    /// Forgets all entries up to this one.
+    /// Purges all entries up to and including `index`.
     pub async fn purge(&mut self, term: u64, index: u64) -> io::Result<()> {
         self.log.purge(log_id(term, index)).await
     }
@@ -100,12 +100,12 @@ impl Probe {
         self.log.save_vote(&Vote::new(term, NODE)).await
     }
 
-    /// Notes what is committed; becomes durable some time later.
+    /// Saves the committed log id. It becomes durable later.
     pub async fn commit(&mut self, term: u64, index: u64) -> io::Result<()> {
         self.log.save_committed(Some(log_id(term, index))).await
     }
 
-    /// Reads everything back.
+    /// Reads the group's metadata and all its entries.
     pub async fn contents(&mut self) -> io::Result<Contents> {
         let state = self.log.get_log_state().await?;
         let plain = |id: LogIdOf<Types>| (id.leader_id.term, id.index);
@@ -119,7 +119,7 @@ impl Probe {
         })
     }
 
-    /// Some entries, as a replication task reads them.
+    /// Reads the entries `[from, to)`.
     pub async fn read(&mut self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let read = self.log.try_get_log_entries(from..to).await?;
         Ok(read.into_iter().map(entry).collect())

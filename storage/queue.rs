@@ -1,8 +1,7 @@
-//! What waits for the writer thread: operations, their answers, and the queue they wait in.
+//! The writer thread's FIFO job queue.
 //!
-//! Log handles and snapshot stores push, the writer takes a commit's worth at a time. The queue is
-//! bounded by bytes: an append waits for room before it is queued, everything else is small. The
-//! order of pushes is the order of writes.
+//! Log and snapshot stores push jobs, and the writer takes one batch per commit. Appends wait for
+//! queue capacity, which is measured in bytes. Other jobs are small and never wait.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicU64;
@@ -12,44 +11,43 @@ use std::time::Instant;
 use sled::IVec;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::fault::{Fault, HealthCell};
+use crate::fault::{HealthCell, StoreError};
 use crate::keys::GroupId;
 
-/// Bytes that may wait in the queue, in KiB. Callers wait for room beyond it.
+/// Queue capacity, in KiB. A full queue applies backpressure to appends.
 const QUEUE_KIB_MAX: u32 = 32 * 1024;
 
-/// Bytes taken into one commit. Larger means fewer fdatasyncs under load, and longer waits for the
-/// first in line.
+/// Maximum bytes per commit. A larger batch saves fdatasyncs under load, but adds latency.
 const COMMIT_BYTES: usize = 1024 * 1024;
 
-/// Called once with the outcome, on the writer thread.
-pub(crate) type Done = Box<dyn FnOnce(Result<(), Fault>) + Send>;
+/// A completion callback, called on the writer thread.
+pub(crate) type Callback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Consecutive log entries, each as a little-endian `u32` length and its bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Encoded {
     pub(crate) first: u64,
     pub(crate) bytes: Vec<u8>,
-    /// Where each entry ends in `bytes`.
+    /// The end offset of each entry in `bytes`.
     pub(crate) ends: Vec<usize>,
 }
 
-/// A run on disk.
+/// A stored batch of consecutive log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
-    /// Entries in it.
+    /// Number of entries.
     pub(crate) count: u64,
-    /// Records it is spread over; more than one only for a single long entry.
+    /// Number of database records. Only a single oversized entry needs more than one.
     pub(crate) parts: u16,
 }
 
-/// Something to write.
+/// An operation for the writer.
 pub(crate) enum Op {
-    /// Append entries; the handle has checked that they follow the last one.
+    /// Appends entries. The caller has checked that their indices are consecutive.
     Append { group: GroupId, entries: Encoded },
-    /// Remove all entries from an index on.
+    /// Removes all entries with an index of at least `from`.
     Truncate { group: GroupId, from: u64 },
-    /// Forget entries up to an index; `record` is the framed purged index.
+    /// Purges entries up to and including `upto`. `record` is the framed purged log id.
     Purge {
         group: GroupId,
         upto: u64,
@@ -57,25 +55,25 @@ pub(crate) enum Op {
     },
     /// Write one framed record.
     Put { key: IVec, record: Vec<u8> },
-    /// Take over a group's index as found on disk.
-    Adopt {
+    /// Registers a newly opened group, with the entry runs found on disk.
+    Register {
         group: GroupId,
-        link: Arc<Link>,
+        progress: Arc<Progress>,
         runs: BTreeMap<u64, Run>,
         garbage: Vec<IVec>,
     },
-    /// Write what is kept back for later as well, and bring the database up to date.
-    Settle,
+    /// Flushes deferred writes and waits for a full checkpoint.
+    Checkpoint,
 }
 
-/// An operation with what follows from it.
+/// A queued operation with its completion callback.
 pub(crate) struct Job {
     pub(crate) op: Op,
     /// Whether the commit must reach the disk before `done` is called.
     pub(crate) durable: bool,
-    pub(crate) done: Option<Done>,
-    /// Room in the queue, given back when the job ends.
-    pub(crate) room: Option<OwnedSemaphorePermit>,
+    pub(crate) done: Option<Callback>,
+    /// Reserved queue capacity, released when the job finishes.
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Job {
@@ -83,46 +81,46 @@ impl Job {
         match &self.op {
             Op::Append { entries, .. } => entries.bytes.len(),
             Op::Put { record, .. } | Op::Purge { record, .. } => record.len(),
-            Op::Truncate { .. } | Op::Adopt { .. } | Op::Settle => 0,
+            Op::Truncate { .. } | Op::Register { .. } | Op::Checkpoint => 0,
         }
     }
 
-    /// Gives the answer.
-    pub(crate) fn finish(self, outcome: Result<(), Fault>) {
-        drop(self.room);
+    /// Releases the job's queue capacity and calls its callback.
+    pub(crate) fn finish(self, outcome: Result<(), StoreError>) {
+        drop(self.permit);
         if let Some(done) = self.done {
             done(outcome);
         }
     }
 }
 
-/// What a group's handle and the writer share besides the queue.
+/// Log positions shared between a group's `LogStore` and the writer.
 #[derive(Debug, Default)]
-pub(crate) struct Link {
+pub(crate) struct Progress {
     /// Entries below this index can be read from the database; the others are in the handle's cache.
     pub(crate) applied: AtomicU64,
-    /// The encoded committed log id and whether it is newer than the one on disk. Two owners: the
-    /// handle replaces it with every commit, the writer picks it up now and then.
+    /// The encoded committed log id and its dirty flag. The `LogStore` updates it on every commit,
+    /// and the writer persists it periodically.
     pub(crate) committed: Mutex<(Vec<u8>, bool)>,
 }
 
-/// The way to the writer thread.
+/// The job queue between store handles and the writer thread.
 #[derive(Debug)]
 pub(crate) struct Queue {
-    /// Two owners, handles and writer; held for a push or a take, never across I/O.
+    /// Shared by handles and the writer. The lock is never held during I/O.
     state: Mutex<State>,
     wake: Condvar,
     /// Wakes the task that stands in for the writer thread under simulation.
     #[cfg(feature = "simulation")]
     woken: tokio::sync::Notify,
-    room: Arc<Semaphore>,
+    permit: Arc<Semaphore>,
     health: Arc<HealthCell>,
 }
 
 #[derive(Default)]
 struct State {
     jobs: VecDeque<Job>,
-    /// A committed index waits to be picked up.
+    /// Whether a group's committed index has changed and is not persisted yet.
     lazy: bool,
     closed: bool,
 }
@@ -142,28 +140,28 @@ impl Queue {
             wake: Condvar::new(),
             #[cfg(feature = "simulation")]
             woken: tokio::sync::Notify::new(),
-            room: Arc::new(Semaphore::new(QUEUE_KIB_MAX as usize)),
+            permit: Arc::new(Semaphore::new(QUEUE_KIB_MAX as usize)),
             health,
         }
     }
 
     /// Waits until `bytes` more fit in the queue.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Fault> {
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, StoreError> {
         let kib = u32::try_from(bytes / 1024 + 1)
             .unwrap_or(u32::MAX)
             .min(QUEUE_KIB_MAX);
-        Arc::clone(&self.room)
+        Arc::clone(&self.permit)
             .acquire_many_owned(kib)
             .await
-            .map_err(|_| Fault::Closed)
+            .map_err(|_| StoreError::Closed)
     }
 
-    /// Hands a job over. Jobs run in the order of their pushes.
-    pub(crate) fn push(&self, job: Job) -> Result<(), Fault> {
+    /// Queues a job. Jobs run in FIFO order.
+    pub(crate) fn push(&self, job: Job) -> Result<(), StoreError> {
         self.health.check()?;
         let mut state = self.lock();
         if state.closed {
-            return Err(Fault::Closed);
+            return Err(StoreError::Closed);
         }
         state.jobs.push_back(job);
         drop(state);
@@ -177,32 +175,32 @@ impl Queue {
         self.woken.notify_one();
     }
 
-    /// Waits for work, or for the end of it, under simulation.
+    /// Waits until the queue has new work or is closed. Used by the simulated writer.
     #[cfg(feature = "simulation")]
     pub(crate) async fn woken(&self) {
         self.woken.notified().await;
     }
 
-    /// Hands an operation over, lets `work` go on, and blocks until it is durable. Not for async
-    /// callers.
-    pub(crate) fn run(&self, op: Op, work: impl FnOnce()) -> Result<(), Fault> {
+    /// Queues an operation, calls `work`, and blocks until the operation is durable. Do not call it
+    /// from async code.
+    pub(crate) fn run(&self, op: Op, work: impl FnOnce()) -> Result<(), StoreError> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-        let done: Done = Box::new(move |outcome| {
-            // The waiting side blocks until this arrives.
+        let done: Callback = Box::new(move |outcome| {
+            // Sending cannot fail, because the caller blocks on the receiver.
             let _ = sender.send(outcome);
         });
         self.push(Job {
             op,
             durable: true,
             done: Some(done),
-            room: None,
+            permit: None,
         })?;
         work();
-        receiver.recv().unwrap_or(Err(Fault::Closed))
+        receiver.recv().unwrap_or(Err(StoreError::Closed))
     }
 
-    /// Tells the writer that some committed index changed.
-    pub(crate) fn remind(&self) {
+    /// Notifies the writer that a group's committed index has changed.
+    pub(crate) fn mark_committed_dirty(&self) {
         let mut state = self.lock();
         if !state.lazy {
             state.lazy = true;
@@ -211,15 +209,14 @@ impl Queue {
         }
     }
 
-    /// Whether the queue takes nothing more.
     pub(crate) fn is_closed(&self) -> bool {
         self.lock().closed
     }
 
-    /// Ends the writer after what is queued.
+    /// Closes the queue. The writer exits after it has finished the queued jobs.
     pub(crate) fn close(&self) {
         self.lock().closed = true;
-        self.room.close();
+        self.permit.close();
         self.notify();
     }
 
@@ -227,8 +224,8 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for work until `deadline` (for ever without one) and takes a commit's worth of it.
-    pub(crate) fn take(&self, deadline: Option<Instant>, knows_lazy: bool) -> Taken {
+    /// Waits for work until the optional `deadline`, and returns the jobs for one commit.
+    pub(crate) fn take(&self, deadline: Option<Instant>, knows_lazy: bool) -> Batch {
         let mut state = self.lock();
         while state.jobs.is_empty() && !state.closed && (knows_lazy || !state.lazy) {
             let Some(deadline) = deadline else {
@@ -259,24 +256,24 @@ impl Queue {
         } else {
             state.jobs.drain(..count).collect()
         };
-        Taken {
+        Batch {
             jobs,
             lazy: state.lazy,
             closed: state.closed && state.jobs.is_empty(),
         }
     }
 
-    /// The committed indexes were picked up.
-    pub(crate) fn lazy_taken(&self) {
+    /// Clears the flag that reports a changed committed index.
+    pub(crate) fn clear_committed_dirty(&self) {
         self.lock().lazy = false;
     }
 }
 
-/// A commit's worth of work.
-pub(crate) struct Taken {
+/// The jobs of one commit.
+pub(crate) struct Batch {
     pub(crate) jobs: Vec<Job>,
-    /// Some committed index waits.
+    /// Whether a committed index needs to be persisted.
     pub(crate) lazy: bool,
-    /// Nothing will come any more.
+    /// Whether the queue is closed and this is its last batch.
     pub(crate) closed: bool,
 }

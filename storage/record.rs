@@ -1,42 +1,42 @@
-//! The frame around everything that is kept: version, type, length and a CRC-32C.
+//! The framing of every stored record: version, type, length and CRC-32C.
 //!
 //! ```text
 //! 0        1      2              6           10
 //! version  type   length (LE)    crc (LE)    body …
 //! ```
-//! The checksum covers the record's key as well, so an intact record under the wrong name is found
-//! too. The writer seals, every reader opens; what does not open is a [`Problem`], never a guess.
+//! The checksum also covers the record's key, so it detects an intact record under the wrong key.
+//! Every read verifies the frame and reports a failure as a [`RecordError`].
 
 use std::fmt;
 
-/// Bytes before the body.
+/// Size of the frame header, in bytes.
 pub(crate) const HEADER: usize = 10;
 
-/// The only version that exists so far.
+/// The version of the frame layout.
 pub(crate) const VERSION: u8 = 1;
 
-/// What a record holds.
+/// The record type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
-    Anchor = 1,
+    Marker = 1,
     Group = 2,
     Vote = 3,
     Committed = 4,
     Purged = 5,
-    /// Complete entries, each behind its length.
+    /// Complete log entries, each with a length prefix.
     Run = 6,
     /// The first part of one entry that needs several records.
     RunHead = 7,
-    /// A later part of such an entry.
+    /// A subsequent part of an entry that spans several records.
     RunPart = 8,
     /// Names the current snapshot file.
     Snapshot = 9,
-    /// First frame of a snapshot file: the caller's description.
+    /// The first frame of a snapshot file, with the caller's metadata.
     SnapshotMeta = 10,
-    /// A piece of a snapshot file.
+    /// A data chunk of a snapshot file.
     SnapshotData = 11,
-    /// Last frame of a snapshot file: totals.
+    /// The last frame of a snapshot file, with the frame count and data length.
     SnapshotEnd = 12,
     /// A batch of writes in the journal.
     Journal = 13,
@@ -45,7 +45,7 @@ pub(crate) enum Kind {
 impl Kind {
     fn name(code: u8) -> &'static str {
         match code {
-            1 => "anchor",
+            1 => "marker",
             2 => "group name",
             3 => "vote",
             4 => "committed index",
@@ -54,7 +54,7 @@ impl Kind {
             7 => "head of a long entry",
             8 => "part of a long entry",
             9 => "snapshot pointer",
-            10 => "snapshot description",
+            10 => "snapshot metadata",
             11 => "snapshot data",
             12 => "snapshot end",
             13 => "journal record",
@@ -63,53 +63,53 @@ impl Kind {
     }
 }
 
-/// Why a record cannot be used.
+/// The reason why a record failed verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Problem {
-    /// The record should be there and is not.
+pub enum RecordError {
+    /// A required record does not exist.
     Missing,
-    /// Fewer bytes than the frame alone needs.
+    /// The record is shorter than the frame header.
     Short {
-        /// Bytes present.
+        /// The record's size, in bytes.
         found: usize,
     },
-    /// Written by a version that this build does not know.
+    /// The frame version is unknown to this build.
     Version {
         /// The version byte.
         found: u8,
     },
-    /// A different kind of record than its name promises.
+    /// The record type does not match its key or position.
     Type {
-        /// The type that belongs there.
+        /// The expected type code.
         expected: u8,
-        /// The type found.
+        /// The stored type code.
         found: u8,
     },
-    /// The length in the frame and the bytes present differ.
+    /// The length field does not match the body's size.
     Length {
-        /// Bytes that the frame announces.
+        /// The value of the length field, in bytes.
         expected: usize,
-        /// Bytes present.
+        /// The body's actual size, in bytes.
         found: usize,
     },
-    /// The contents are not what was written.
+    /// The checksum does not match.
     Checksum {
-        /// The checksum that was written.
+        /// The stored checksum.
         expected: u32,
-        /// The checksum of what is there.
+        /// The computed checksum.
         found: u32,
     },
-    /// The frame is intact but its contents do not make sense to this build.
+    /// The record's contents cannot be decoded or are inconsistent.
     Contents(String),
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for RecordError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Missing => write!(f, "it is missing"),
             Self::Short { found } => {
-                write!(f, "it has {found} bytes, the frame alone needs {HEADER}")
+                write!(f, "it has {found} bytes, but the header needs {HEADER}")
             }
             Self::Version { found } => {
                 write!(
@@ -137,7 +137,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Begins a record; the caller appends the body and then calls [`seal`].
+/// Begins a record; the caller appends the body and then calls [`finish`].
 pub(crate) fn begin(kind: Kind, capacity: usize) -> Vec<u8> {
     let mut record = Vec::with_capacity(HEADER + capacity);
     begin_in(kind, &mut record);
@@ -150,30 +150,35 @@ pub(crate) fn begin_in(kind: Kind, buffer: &mut Vec<u8>) {
     buffer.extend_from_slice(&[VERSION, kind as u8, 0, 0, 0, 0, 0, 0, 0, 0]);
 }
 
-/// Completes a record begun with [`begin`]: length and checksum.
+/// Fills in the length and checksum of a record started with [`begin`].
 ///
 /// # Panics
-/// If the body has 4 GiB or more; every caller cuts at far less.
-pub(crate) fn seal(record: &mut [u8], key: &[u8]) {
+///
+/// Panics if the body has 4 GiB or more. All callers use much smaller records.
+pub(crate) fn finish(record: &mut [u8], key: &[u8]) {
     let length = u32::try_from(record.len() - HEADER).expect("records are cut below 4 GiB");
     record[2..6].copy_from_slice(&length.to_le_bytes());
     let crc = checksum(record, key);
     record[6..10].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// A complete record around `body`.
+/// Returns `body` framed as a complete record.
 pub(crate) fn frame(kind: Kind, key: &[u8], body: &[u8]) -> Vec<u8> {
     let mut record = begin(kind, body.len());
     record.extend_from_slice(body);
-    seal(&mut record, key);
+    finish(&mut record, key);
     record
 }
 
 /// Checks a record and returns its body.
-pub(crate) fn open<'a>(kind: Kind, key: &[u8], record: &'a [u8]) -> Result<&'a [u8], Problem> {
-    let (found, body) = open_any(key, record)?;
+pub(crate) fn verify<'a>(
+    kind: Kind,
+    key: &[u8],
+    record: &'a [u8],
+) -> Result<&'a [u8], RecordError> {
+    let (found, body) = verify_any(key, record)?;
     if found != kind as u8 {
-        return Err(Problem::Type {
+        return Err(RecordError::Type {
             expected: kind as u8,
             found,
         });
@@ -182,19 +187,19 @@ pub(crate) fn open<'a>(kind: Kind, key: &[u8], record: &'a [u8]) -> Result<&'a [
 }
 
 /// Checks a record of any type and returns its type code and body.
-pub(crate) fn open_any<'a>(key: &[u8], record: &'a [u8]) -> Result<(u8, &'a [u8]), Problem> {
+pub(crate) fn verify_any<'a>(key: &[u8], record: &'a [u8]) -> Result<(u8, &'a [u8]), RecordError> {
     let Some((header, body)) = record.split_first_chunk::<HEADER>() else {
-        return Err(Problem::Short {
+        return Err(RecordError::Short {
             found: record.len(),
         });
     };
     let [version, kind, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
     if version != VERSION {
-        return Err(Problem::Version { found: version });
+        return Err(RecordError::Version { found: version });
     }
     let expected = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
     if expected != body.len() {
-        return Err(Problem::Length {
+        return Err(RecordError::Length {
             expected,
             found: body.len(),
         });
@@ -202,12 +207,12 @@ pub(crate) fn open_any<'a>(key: &[u8], record: &'a [u8]) -> Result<(u8, &'a [u8]
     let expected = u32::from_le_bytes([c0, c1, c2, c3]);
     let found = checksum(record, key);
     if expected != found {
-        return Err(Problem::Checksum { expected, found });
+        return Err(RecordError::Checksum { expected, found });
     }
     Ok((kind, body))
 }
 
-/// The length announced by a frame header, for readers of streams. The header is not yet proven.
+/// Returns the body length from a frame header. The value is not verified yet.
 pub(crate) fn announced_length(header: &[u8; HEADER]) -> usize {
     u32::from_le_bytes([header[2], header[3], header[4], header[5]]) as usize
 }
@@ -218,9 +223,9 @@ fn checksum(record: &[u8], key: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &record[HEADER..])
 }
 
-/// Takes one entry, without its length, off a run's body.
-pub(crate) fn split_entry(body: &[u8]) -> Result<(&[u8], &[u8]), Problem> {
-    let short = || Problem::Contents("an entry is cut short".into());
+/// Splits the first length-prefixed entry from `body`. Returns the entry and the remaining bytes.
+pub(crate) fn split_entry(body: &[u8]) -> Result<(&[u8], &[u8]), RecordError> {
+    let short = || RecordError::Contents("an entry is truncated".into());
     let (length, rest) = body.split_first_chunk::<4>().ok_or_else(short)?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
         .ok_or_else(short)
@@ -231,16 +236,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_opens_under_its_own_key_only() {
+    fn record_verifies_only_with_its_own_key_and_type() {
         let record = frame(Kind::Vote, b"here", b"body");
-        assert_eq!(open(Kind::Vote, b"here", &record), Ok(&b"body"[..]));
+        assert_eq!(verify(Kind::Vote, b"here", &record), Ok(&b"body"[..]));
         assert!(matches!(
-            open(Kind::Vote, b"there", &record),
-            Err(Problem::Checksum { .. })
+            verify(Kind::Vote, b"there", &record),
+            Err(RecordError::Checksum { .. })
         ));
         assert_eq!(
-            open(Kind::Purged, b"here", &record),
-            Err(Problem::Type {
+            verify(Kind::Purged, b"here", &record),
+            Err(RecordError::Type {
                 expected: 5,
                 found: 3
             })
@@ -248,21 +253,21 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn every_bit_flip_is_detected() {
         let record = frame(Kind::Run, b"k", b"some log entries");
         for bit in 0..record.len() * 8 {
             let mut damaged = record.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(open(Kind::Run, b"k", &damaged).is_err(), "bit {bit}");
+            assert!(verify(Kind::Run, b"k", &damaged).is_err(), "bit {bit}");
         }
     }
 
     #[test]
-    fn every_shortened_record_is_found() {
+    fn every_truncation_is_detected() {
         let record = frame(Kind::Run, b"k", b"some log entries");
         for length in 0..record.len() {
             assert!(
-                open(Kind::Run, b"k", &record[..length]).is_err(),
+                verify(Kind::Run, b"k", &record[..length]).is_err(),
                 "length {length}"
             );
         }

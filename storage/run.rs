@@ -1,16 +1,16 @@
-//! Runs of log entries as they come back from the database, and the encoding of single values.
+//! Reads runs (stored batches of consecutive log entries), and serializes single values.
 //!
-//! The log and the scan at opening read runs through here, so that neither takes an unchecked byte.
-//! The writer makes the records; see `writer.rs`.
+//! Log reads and the startup scan both use this module, so both verify checksums. `writer.rs`
+//! creates the records.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::fault::{Fault, Problem, damage};
+use crate::fault::{RecordError, StoreError, damage};
 use crate::keys::Key;
 use crate::record::{self, Kind, split_entry};
 
-/// A run as read from the database.
+/// A verified batch of consecutive log entries from the database.
 pub(crate) struct ReadRun {
     pub(crate) key: Key,
     pub(crate) first: u64,
@@ -19,8 +19,8 @@ pub(crate) struct ReadRun {
 }
 
 impl ReadRun {
-    /// The entries, without their lengths.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<&[u8], Problem>> {
+    /// Iterates over the encoded entries, without their length prefixes.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<&[u8], RecordError>> {
         let mut rest = &self.body[..];
         std::iter::from_fn(move || {
             if rest.is_empty() {
@@ -40,22 +40,23 @@ impl ReadRun {
     }
 }
 
-/// Checks the record `value` under `bytes`, the head of a run, and fetches its further parts.
+/// Verifies a run's first record, given as key `bytes` and `value`. Fetches any further parts with
+/// `next`.
 pub(crate) fn read_run(
     bytes: &[u8],
     value: &[u8],
-    mut next: impl FnMut() -> Result<Option<(sled::IVec, sled::IVec)>, Fault>,
-) -> Result<ReadRun, Fault> {
-    let strange = |key: &Key| damage(key, Problem::Contents("the key is not of a run".into()));
-    let key = Key::decode(bytes).ok_or_else(|| strange(&Key::Anchor))?;
+    mut next: impl FnMut() -> Result<Option<(sled::IVec, sled::IVec)>, StoreError>,
+) -> Result<ReadRun, StoreError> {
+    let invalid_key = |key: &Key| damage(key, RecordError::Contents("not a log entry key".into()));
+    let key = Key::decode(bytes).ok_or_else(|| invalid_key(&Key::Marker))?;
     let Key::Run { group, first, part } = key else {
-        return Err(strange(&key));
+        return Err(invalid_key(&key));
     };
     let damaged = |problem| damage(&key, problem);
     if part != 0 {
-        return Err(damaged(Problem::Contents("its head is missing".into())));
+        return Err(damaged(RecordError::Contents("its head is missing".into())));
     }
-    let (kind, body) = record::open_any(bytes, value).map_err(damaged)?;
+    let (kind, body) = record::verify_any(bytes, value).map_err(damaged)?;
     if kind == Kind::Run as u8 {
         let body = body.to_vec();
         return Ok(ReadRun {
@@ -66,12 +67,12 @@ pub(crate) fn read_run(
         });
     }
     if kind != Kind::RunHead as u8 {
-        return Err(damaged(Problem::Type {
+        return Err(damaged(RecordError::Type {
             expected: Kind::Run as u8,
             found: kind,
         }));
     }
-    let too_short = || Problem::Contents("the number of parts is missing".into());
+    let too_short = || RecordError::Contents("the number of parts is missing".into());
     let (parts, piece) = body
         .split_first_chunk::<2>()
         .ok_or_else(too_short)
@@ -82,8 +83,8 @@ pub(crate) fn read_run(
         let expected = Key::Run { group, first, part };
         let damaged = |problem| damage(&expected, problem);
         let found = next()?.filter(|(bytes, _)| *bytes == expected.encode());
-        let (bytes, value) = found.ok_or_else(|| damaged(Problem::Missing))?;
-        let body = record::open(Kind::RunPart, &bytes, &value).map_err(damaged)?;
+        let (bytes, value) = found.ok_or_else(|| damaged(RecordError::Missing))?;
+        let body = record::verify(Kind::RunPart, &bytes, &value).map_err(damaged)?;
         whole.extend_from_slice(body.get(2..).ok_or_else(too_short).map_err(damaged)?);
     }
     Ok(ReadRun {
@@ -94,8 +95,8 @@ pub(crate) fn read_run(
     })
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(key: &Key, bytes: &[u8]) -> Result<T, Fault> {
-    let contents = |why: String| damage(key, Problem::Contents(why));
+pub(crate) fn decode<T: DeserializeOwned>(key: &Key, bytes: &[u8]) -> Result<T, StoreError> {
+    let contents = |why: String| damage(key, RecordError::Contents(why));
     let (value, rest) =
         postcard::take_from_bytes(bytes).map_err(|error| contents(error.to_string()))?;
     if rest.is_empty() {
@@ -105,7 +106,7 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &Key, bytes: &[u8]) -> Result<T, 
 }
 
 /// Appends the encoding of `value` to `bytes`.
-pub(crate) fn encode<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(), Fault> {
+pub(crate) fn encode<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(), StoreError> {
     struct Sink<'a>(&'a mut Vec<u8>);
     impl postcard::ser_flavors::Flavor for Sink<'_> {
         type Output = ();
@@ -122,5 +123,5 @@ pub(crate) fn encode<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(),
         }
     }
     postcard::serialize_with_flavor(value, Sink(bytes))
-        .map_err(|error| Fault::Encoding(error.to_string()))
+        .map_err(|error| StoreError::Encoding(error.to_string()))
 }

@@ -1,14 +1,14 @@
-//! A disk in memory that loses its power: the one that a simulated node keeps its data on.
+//! An in-memory disk that simulates power loss, for simulated nodes.
 //!
 //! ```text
-//! store ──► writes, names ──► what a program sees      (current)
-//!                  └──► sync ──► what the disk has     (durable)
-//! power lost: current = durable + any sectors of unsynced writes + a first part of unsynced names
+//! store ──► writes ──► page cache (current)
+//!                  └──► sync ──► disk (durable)
+//! power lost: current = durable + any sectors of unsynced writes + a prefix of unsynced directory changes
 //! ```
-//! Everything random comes from the seed, so a run can be repeated. The power goes at once
-//! ([`SimulatedDisk::cut`]) or in the middle of the store's work, at an operation chosen in advance
-//! ([`SimulatedDisk::cut_after`]). It is stricter than ext4: a name survives only if its folder was
-//! synced, whatever was done to the file. Here sled is a map that is durable when it is committed.
+//! All randomness comes from the seed, so runs are reproducible. Power fails immediately
+//! ([`SimulatedDisk::cut`]) or during a chosen operation ([`SimulatedDisk::cut_after`]). The model
+//! is stricter than ext4: only a sync of the folder makes a directory entry durable. An in-memory
+//! map replaces sled.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use sled::IVec;
 
-/// What survives of a write as a whole or not at all, bytes.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
-/// Size of a journal file here. Small, so that files change many times in a simulated minute.
+/// Simulated journal file size, in bytes. It is small to force frequent rotation.
 pub(crate) const SEGMENT: u64 = 128 * 1024;
-/// Zeros written ahead here.
+/// Simulated journal preallocation step, in bytes.
 pub(crate) const STEP: u64 = 32 * 1024;
 
 /// A disk in memory. Clones share it; it outlives the node that uses it.
@@ -40,22 +40,22 @@ pub(crate) struct SimulatedFile {
     position: usize,
 }
 
-/// What a disk has been through.
+/// Counters of a simulated disk.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct DiskFigures {
-    /// Operations that change something.
+pub struct DiskStats {
+    /// Number of mutating operations.
     pub operations: u64,
-    /// Times that the power went.
+    /// Number of power cuts.
     pub cuts: u64,
-    /// Of those, in the middle of an operation.
+    /// Number of power cuts that interrupted an operation.
     pub cuts_inside: u64,
-    /// Unsynced sectors that the power took.
+    /// Number of unsynced sectors lost in power cuts.
     pub sectors_lost: u64,
-    /// Unsynced sectors that reached the disk all the same.
+    /// Number of unsynced sectors that survived a power cut.
     pub sectors_kept: u64,
-    /// Unsynced names (made, changed, removed) that the power took.
+    /// Number of unsynced directory changes lost in power cuts.
     pub names_lost: u64,
-    /// Unsynced records of the database that the power took.
+    /// Number of unsynced database writes lost in power cuts.
     pub records_lost: u64,
 }
 
@@ -67,16 +67,16 @@ struct State {
     database_durable: Records,
     database_unsynced: Vec<(IVec, Option<IVec>)>,
     on: bool,
-    /// Whether the power went, rather than the program alone.
-    dark: bool,
-    /// Operations until the power goes.
+    /// True after a power cut, false after a mere process crash.
+    power_lost: bool,
+    /// Number of operations until the scheduled power cut.
     left: Option<u64>,
-    /// Syncs until one fails.
+    /// Number of syncs until the scheduled sync failure.
     sync_fails: Option<u64>,
-    /// Syncs do nothing.
-    lies: bool,
+    /// Whether syncs report success without persisting data.
+    ignores_syncs: bool,
     latency: (Duration, Duration),
-    figures: DiskFigures,
+    stats: DiskStats,
 }
 
 type Records = BTreeMap<IVec, IVec>;
@@ -88,7 +88,7 @@ enum Node {
     Folder {
         names: Names,
         durable: Names,
-        unsynced: Vec<Naming>,
+        unsynced: Vec<DirectoryChange>,
     },
 }
 
@@ -106,10 +106,10 @@ enum Change {
 }
 
 #[derive(Clone, Debug)]
-enum Naming {
+enum DirectoryChange {
     Set(String, usize),
     Remove(String),
-    /// One change: there is no moment at which both names are there, or neither.
+    /// An atomic rename: exactly one of the two names exists at any time.
     Move {
         from: String,
         to: String,
@@ -128,74 +128,75 @@ impl SimulatedDisk {
             database_durable: Records::new(),
             database_unsynced: Vec::new(),
             on: true,
-            dark: false,
+            power_lost: false,
             left: None,
             sync_fails: None,
-            lies: false,
+            ignores_syncs: false,
             latency: (Duration::from_micros(200), Duration::from_millis(2)),
-            figures: DiskFigures::default(),
+            stats: DiskStats::default(),
         };
         Self {
             state: Arc::new(Mutex::new(state)),
         }
     }
 
-    /// Takes the power away now. From here on everything fails, until [`SimulatedDisk::power_on`].
+    /// Cuts the power immediately. I/O fails until [`SimulatedDisk::power_on`].
     pub fn cut(&self) {
         let mut state = self.state();
-        if !state.dark {
+        if !state.power_lost {
             state.on = false;
-            state.dark = true;
+            state.power_lost = true;
             state.left = None;
-            state.figures.cuts += 1;
+            state.stats.cuts += 1;
         }
     }
 
-    /// Ends the program that uses the disk, without a word: everything it still tries fails, and what
-    /// it wrote stays in the system's memory. Goes on with [`SimulatedDisk::power_on`].
+    /// Simulates a process crash. I/O fails until [`SimulatedDisk::power_on`], but unsynced writes
+    /// survive in the page cache.
     pub fn halt(&self) {
         self.state().on = false;
     }
 
-    /// Takes the power away in the middle of the operation that comes after so many others.
+    /// Schedules a power cut: `operations` more operations succeed, and the next one is
+    /// interrupted.
     pub fn cut_after(&self, operations: u64) {
         self.state().left = Some(operations);
     }
 
-    /// Lets a sync fail that comes after so many others, once, as a disk with a bad sector does.
+    /// Schedules one sync failure, after `syncs` successful syncs.
     pub fn fail_sync_after(&self, syncs: u64) {
         self.state().sync_fails = Some(syncs);
     }
 
-    /// Makes a disk that says it has synced, and has not, to prove that tests find it.
-    pub fn lie(&self) {
-        self.state().lies = true;
+    /// Makes syncs report success without persisting data, to prove that tests detect the loss.
+    pub fn ignore_syncs(&self) {
+        self.state().ignores_syncs = true;
     }
 
-    /// Whether the power is there.
+    /// Returns whether the disk accepts I/O.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.state().on
     }
 
-    /// How long the store takes over a commit, least and most.
-    pub fn set_latency(&self, least: Duration, most: Duration) {
-        self.state().latency = (least, most.max(least));
+    /// Sets the minimum and maximum commit latency.
+    pub fn set_latency(&self, min: Duration, max: Duration) {
+        self.state().latency = (min, max.max(min));
     }
 
-    /// Gives the power back: if it was lost, what is there now is what the disk had, with a random part of
-    /// what was on its way.
+    /// Restores power. After a power cut, the disk holds all synced data and a random part of the
+    /// unsynced writes.
     pub fn power_on(&self) {
         let mut state = self.state();
-        if std::mem::take(&mut state.dark) {
-            state.settle_after_cut();
+        if std::mem::take(&mut state.power_lost) {
+            state.recover_after_cut();
         }
         state.on = true;
         state.left = None;
         state.sync_fails = None;
     }
 
-    /// Changes the bytes of every file, as a bad disk would: `change` gets each with its path.
+    /// Corrupts files by calling `change` with the path and contents of each.
     pub fn damage(&self, mut change: impl FnMut(&Path, &mut Vec<u8>)) {
         let mut state = self.state();
         let mut open = vec![(PathBuf::new(), 0)];
@@ -213,7 +214,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// Changes the records of the database in the same way.
+    /// Corrupts database records by calling `change` with the key and value of each.
     pub fn damage_records(&self, mut change: impl FnMut(&[u8], &mut Vec<u8>)) {
         let mut state = self.state();
         for (key, record) in &mut state.database_durable {
@@ -225,23 +226,23 @@ impl SimulatedDisk {
         state.database = state.database_durable.clone();
     }
 
-    /// What it has been through.
+    /// Returns the disk's counters.
     #[must_use]
-    pub fn figures(&self) -> DiskFigures {
-        self.state().figures
+    pub fn stats(&self) -> DiskStats {
+        self.state().stats
     }
 
-    /// A number below `below`, from the seed.
+    /// Returns a seeded random number in `0..below`.
     pub(crate) fn draw(&self, below: u64) -> u64 {
         self.state().draw(below)
     }
 
-    /// How long the next commit takes.
+    /// Returns a random latency for the next commit.
     pub(crate) fn latency(&self) -> Duration {
         let mut state = self.state();
-        let (least, most) = state.latency;
-        let spread = u64::try_from((most - least).as_micros()).unwrap_or(u64::MAX);
-        least + Duration::from_micros(state.draw(spread.saturating_add(1)))
+        let (min, max) = state.latency;
+        let spread = u64::try_from((max - min).as_micros()).unwrap_or(u64::MAX);
+        min + Duration::from_micros(state.draw(spread.saturating_add(1)))
     }
 
     pub(crate) fn exists(&self, path: &Path) -> bool {
@@ -276,7 +277,7 @@ impl SimulatedDisk {
         let done = state.operation();
         state.change_name(
             to,
-            Naming::Move {
+            DirectoryChange::Move {
                 from: name_of(from)?,
                 to: name_of(to)?,
                 node,
@@ -322,7 +323,7 @@ impl SimulatedDisk {
         let node = state.find(path)?;
         state.operation()?;
         state.sync()?;
-        if !state.lies
+        if !state.ignores_syncs
             && let Node::Folder {
                 names,
                 durable,
@@ -368,7 +369,7 @@ impl SimulatedDisk {
         let mut state = self.state();
         state.operation()?;
         state.sync()?;
-        if state.lies {
+        if state.ignores_syncs {
             return Ok(());
         }
         let State {
@@ -390,7 +391,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// Two owners, the node and the simulation; both are on one thread.
+    /// Locks the state, which the node and the simulator share on one thread.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -402,7 +403,7 @@ impl SimulatedFile {
         state.powered()?;
         let done = state.operation();
         let at = usize::try_from(offset).map_err(io::Error::other)?;
-        // An operation that the power goes in may still have reached some sectors.
+        // A write that a power cut interrupts may still reach some sectors.
         state
             .contents(self.file)
             .change(Change::Bytes(at, bytes.to_vec()));
@@ -421,7 +422,7 @@ impl SimulatedFile {
         let mut state = self.disk.state();
         state.operation()?;
         state.sync()?;
-        if state.lies {
+        if state.ignores_syncs {
             return Ok(());
         }
         let contents = state.contents(self.file);
@@ -465,17 +466,17 @@ impl State {
         }
     }
 
-    /// One operation that changes something; the power may go in it.
+    /// Counts a mutating operation, and triggers the scheduled power cut when it is due.
     fn operation(&mut self) -> io::Result<()> {
         self.powered()?;
-        self.figures.operations += 1;
+        self.stats.operations += 1;
         match &mut self.left {
             Some(0) => {
                 self.on = false;
-                self.dark = true;
+                self.power_lost = true;
                 self.left = None;
-                self.figures.cuts += 1;
-                self.figures.cuts_inside += 1;
+                self.stats.cuts += 1;
+                self.stats.cuts_inside += 1;
                 self.powered()
             }
             Some(left) => {
@@ -500,28 +501,29 @@ impl State {
         }
     }
 
-    fn settle_after_cut(&mut self) {
+    fn recover_after_cut(&mut self) {
         for index in 0..self.nodes.len() {
-            // Each file and folder has its own luck: all, nothing, or anything between.
-            let luck = self.draw(3);
+            // Each file or folder independently keeps none (0), all (1) or some (2) of its unsynced
+            // changes.
+            let survival = self.draw(3);
             let mut node = std::mem::replace(&mut self.nodes[index], folder());
             match &mut node {
-                Node::File(contents) => self.settle_contents(contents, luck),
+                Node::File(contents) => self.recover_contents(contents, survival),
                 Node::Folder {
                     names,
                     durable,
                     unsynced,
                 } => {
                     let count = unsynced.len() as u64;
-                    let kept = match luck {
+                    let kept = match survival {
                         0 => 0,
                         1 => count,
                         _ => self.draw(count + 1),
                     };
-                    self.figures.names_lost += count - kept;
+                    self.stats.names_lost += count - kept;
                     let kept = usize::try_from(kept).unwrap_or_default();
-                    for naming in unsynced.drain(..).take(kept) {
-                        rename(durable, naming);
+                    for change in unsynced.drain(..).take(kept) {
+                        rename(durable, change);
                     }
                     names.clone_from(durable);
                 }
@@ -530,7 +532,7 @@ impl State {
         }
         let unsynced = std::mem::take(&mut self.database_unsynced);
         let kept = self.draw(unsynced.len() as u64 + 1);
-        self.figures.records_lost += unsynced.len() as u64 - kept;
+        self.stats.records_lost += unsynced.len() as u64 - kept;
         let kept = usize::try_from(kept).unwrap_or_default();
         for (key, record) in unsynced.into_iter().take(kept) {
             put(&mut self.database_durable, key, record);
@@ -538,19 +540,19 @@ impl State {
         self.database = self.database_durable.clone();
     }
 
-    fn settle_contents(&mut self, contents: &mut Contents, luck: u64) {
+    fn recover_contents(&mut self, contents: &mut Contents, survival: u64) {
         for change in std::mem::take(&mut contents.unsynced) {
             match change {
-                Change::Length(_) if luck == 0 => {}
+                Change::Length(_) if survival == 0 => {}
                 Change::Length(length) => apply(&mut contents.durable, &Change::Length(length)),
                 Change::Bytes(at, bytes) => {
                     for (number, sector) in bytes.chunks(SECTOR).enumerate() {
-                        let kept = luck == 1 || (luck == 2 && self.draw(2) == 0);
+                        let kept = survival == 1 || (survival == 2 && self.draw(2) == 0);
                         if !kept {
-                            self.figures.sectors_lost += 1;
+                            self.stats.sectors_lost += 1;
                             continue;
                         }
-                        self.figures.sectors_kept += 1;
+                        self.stats.sectors_kept += 1;
                         let sector = Change::Bytes(at + number * SECTOR, sector.to_vec());
                         apply(&mut contents.durable, &sector);
                     }
@@ -579,14 +581,14 @@ impl State {
 
     fn name(&mut self, path: &Path, node: Option<usize>) -> io::Result<()> {
         let name = name_of(path)?;
-        let naming = match node {
-            Some(node) => Naming::Set(name, node),
-            None => Naming::Remove(name),
+        let change = match node {
+            Some(node) => DirectoryChange::Set(name, node),
+            None => DirectoryChange::Remove(name),
         };
-        self.change_name(path, naming)
+        self.change_name(path, change)
     }
 
-    fn change_name(&mut self, path: &Path, naming: Naming) -> io::Result<()> {
+    fn change_name(&mut self, path: &Path, change: DirectoryChange) -> io::Result<()> {
         let parent = self.find(path.parent().ok_or_else(|| not_found(path))?)?;
         let Node::Folder {
             names, unsynced, ..
@@ -594,8 +596,8 @@ impl State {
         else {
             return Err(not_found(path));
         };
-        rename(names, naming.clone());
-        unsynced.push(naming);
+        rename(names, change.clone());
+        unsynced.push(change);
         Ok(())
     }
 
@@ -606,7 +608,7 @@ impl State {
         }
     }
 
-    /// SplitMix64.
+    /// Returns a random number in `0..below`, using SplitMix64.
     fn draw(&mut self, below: u64) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.random;
@@ -633,11 +635,11 @@ fn name_of(path: &Path) -> io::Result<String> {
     Ok(name.to_string_lossy().into_owned())
 }
 
-fn rename(names: &mut Names, naming: Naming) {
-    match naming {
-        Naming::Set(name, node) => names.insert(name, node),
-        Naming::Remove(name) => names.remove(&name),
-        Naming::Move { from, to, node } => {
+fn rename(names: &mut Names, change: DirectoryChange) {
+    match change {
+        DirectoryChange::Set(name, node) => names.insert(name, node),
+        DirectoryChange::Remove(name) => names.remove(&name),
+        DirectoryChange::Move { from, to, node } => {
             names.remove(&from);
             names.insert(to, node)
         }

@@ -1,10 +1,11 @@
-//! Snapshots: bytes that the state machine hands over and gets back as they were.
+//! Storage for the state machine's snapshots, which are opaque bytes.
 //!
-//! The data of a snapshot is one immutable file of framed pieces; which file is the current one is
-//! a record in the database, written by the writer thread like everything else. Sled would rewrite
-//! bulk values four to five times and read them at every start, and a snapshot of 100 MB would
-//! stand in the log's way. The order is what makes it durable: file, fsync, rename, fsync of the
-//! folder, then the record; only then is the snapshot acknowledged and the previous file removed.
+//! Each snapshot is an immutable file of checksummed chunks. A database record points to the
+//! current file. Storing the data in sled would amplify writes four to five times, slow down
+//! startup, and stall log writes.
+//!
+//! A save writes the file, syncs it, renames it, syncs the folder, and commits the pointer. Only
+//! then is the snapshot acknowledged and the previous file removed.
 
 use std::io::{self, BufReader, Read, Write};
 use std::path::PathBuf;
@@ -14,32 +15,32 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::{Disk, DiskFile};
-use crate::fault::{Damage, Fault, OpenError, Problem};
+use crate::fault::{Corruption, OpenError, RecordError, StoreError};
 use crate::handles;
 use crate::identity::failed;
 use crate::keys::{Key, Slot};
-use crate::log::Membership;
+use crate::log::GroupGuard;
 use crate::queue::Op;
 use crate::record::{self, HEADER, Kind};
 use crate::run::encode;
 
-/// Body of a data frame. Larger means fewer checksums, and more memory per open snapshot.
-const PIECE: usize = 256 * 1024;
+/// Size of a data chunk, in bytes. Larger chunks need fewer checksums but more memory.
+const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Largest description.
+/// Maximum size of snapshot metadata, in bytes.
 const META_MAX: usize = 1024 * 1024;
 
-/// Bytes written before they are pushed to the disk. Larger means longer stalls of the log's own
-/// fdatasync, which has to wait for them.
+/// Bytes between two syncs of a snapshot file. A larger interval stalls the log's fdatasync for
+/// longer.
 const SYNC_EVERY: u64 = 4 * 1024 * 1024;
 
-/// First and longest wait before a failed operation is tried again.
+/// Initial and maximum retry backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
 
-/// How soon a wait notices that the store is closed.
-const RETRY_LOOK: Duration = Duration::from_millis(50);
+/// Interval at which a retry backoff checks whether the store has closed.
+const RETRY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The snapshots of one group: the current one, and those being written. Clones share it.
+/// Saves and loads the snapshots of one Raft group. Clones share the store.
 #[derive(Clone, Debug)]
 pub struct SnapshotStore {
     shared: Arc<Shared>,
@@ -47,9 +48,9 @@ pub struct SnapshotStore {
 
 #[derive(Debug)]
 struct Shared {
-    membership: Arc<Membership>,
+    guard: Arc<GroupGuard>,
     folder: PathBuf,
-    /// Held while a snapshot becomes the current one, and while the current one is opened.
+    /// The lock prevents replacing the current snapshot while a reader opens it.
     state: Mutex<State>,
 }
 
@@ -63,36 +64,36 @@ struct State {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Pointer {
     sequence: u64,
-    /// Bytes of data, frames not counted.
+    /// The data length in bytes, excluding frame headers.
     length: u64,
 }
 
-/// Totals in the last frame.
+/// The trailer of a snapshot file.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct End {
-    pieces: u64,
+struct Trailer {
+    chunks: u64,
     length: u64,
 }
 
 /// A stored snapshot, opened for reading.
 #[derive(Debug)]
 pub struct StoredSnapshot {
-    /// The description given when it was saved.
+    /// The metadata saved with the snapshot.
     pub meta: Vec<u8>,
-    /// Bytes of data.
+    /// The data length, in bytes.
     pub length: u64,
-    /// The data. Every piece is checked before any of its bytes is handed out.
+    /// A reader that verifies each chunk before returning its bytes.
     pub data: SnapshotReader,
 }
 
 impl SnapshotStore {
-    /// Opens the group's snapshots: checks the current one from end to end and removes the files
-    /// of unfinished and superseded ones.
+    /// Opens a group's snapshot store. Verifies the current snapshot, and removes partial and
+    /// superseded files.
     pub(crate) fn open(
-        membership: Arc<Membership>,
+        guard: Arc<GroupGuard>,
         current: Option<Pointer>,
     ) -> Result<Self, OpenError> {
-        let layout = &membership.inner.layout;
+        let layout = &guard.inner.layout;
         let (disk, folder) = (&layout.disk, layout.snapshots());
         if !disk.exists(&folder) {
             let made = disk.create_folder(&folder);
@@ -106,13 +107,13 @@ impl SnapshotStore {
                 .file_name()
                 .and_then(|name| name.to_str())
                 .unwrap_or_default();
-            let Some(sequence) = sequence_of(name, &membership.name) else {
+            let Some(sequence) = sequence_of(name, &guard.name) else {
                 continue;
             };
             next = next.max(sequence + 1);
             let keep = current
                 .as_ref()
-                .is_some_and(|pointer| name == file_name(&membership.name, pointer.sequence));
+                .is_some_and(|pointer| name == file_name(&guard.name, pointer.sequence));
             if !keep {
                 let removed = disk.remove_file(&path);
                 removed.map_err(failed("cannot remove", &path))?;
@@ -121,7 +122,7 @@ impl SnapshotStore {
         let state = Mutex::new(State { current, next });
         let store = Self {
             shared: Arc::new(Shared {
-                membership,
+                guard,
                 folder,
                 state,
             }),
@@ -130,12 +131,11 @@ impl SnapshotStore {
         Ok(store)
     }
 
-    /// Saves a snapshot and makes it the current one. When this returns it is durable.
+    /// Durably saves a snapshot and makes it the current one.
     ///
-    /// Blocks on the disk; costs about as much as writing a file of that size. If the system refuses
-    /// an operation, this tries again until it succeeds or the store is closed: without a new
-    /// snapshot the log grows, and the node goes on.
-    pub fn save(&self, meta: &[u8], data: &[u8]) -> Result<(), Fault> {
+    /// Blocks on disk I/O. Retries file errors until the save succeeds or the store closes.
+    /// Meanwhile the node keeps running and its log grows.
+    pub fn save(&self, meta: &[u8], data: &[u8]) -> Result<(), StoreError> {
         let save = || {
             let mut writer = self.create(meta)?;
             let written = writer.write_all(data);
@@ -143,48 +143,51 @@ impl SnapshotStore {
             writer.commit()
         };
         self.retry(save, |fault| {
-            matches!(fault, Fault::Scarce { .. } | Fault::File { .. })
+            matches!(
+                fault,
+                StoreError::ResourceExhausted { .. } | StoreError::File { .. }
+            )
         })
     }
 
-    /// Repeats an operation for as long as it fails with a fault that may pass.
+    /// Retries `work` with exponential backoff while it fails with a transient error.
     fn retry<T>(
         &self,
-        work: impl Fn() -> Result<T, Fault>,
-        may_pass: impl Fn(&Fault) -> bool,
-    ) -> Result<T, Fault> {
-        let inner = &self.shared.membership.inner;
-        let (mut pause, longest) = RETRY;
+        work: impl Fn() -> Result<T, StoreError>,
+        is_transient: impl Fn(&StoreError) -> bool,
+    ) -> Result<T, StoreError> {
+        let inner = &self.shared.guard.inner;
+        let (mut backoff, longest) = RETRY;
         loop {
             let outcome = work();
             let is_simulated = inner.layout.disk.is_simulated();
             if !is_simulated {
                 handles::reserve();
             }
-            // A simulation has its own time, in which no thread may sleep.
+            // Do not retry under simulation, where a thread must not sleep.
             let fault = match &outcome {
-                Err(fault) if may_pass(fault) && !is_simulated => fault,
+                Err(fault) if is_transient(fault) && !is_simulated => fault,
                 _ => return outcome,
             };
-            tracing::warn!(%fault, ?pause, "snapshot failed; it is tried again after a pause");
+            tracing::warn!(%fault, ?backoff, "snapshot I/O failed, retrying");
             inner.health.retried();
             let mut waited = Duration::ZERO;
-            while waited < pause {
+            while waited < backoff {
                 if !inner.is_open() {
                     return outcome;
                 }
-                std::thread::sleep(RETRY_LOOK);
-                waited += RETRY_LOOK;
+                std::thread::sleep(RETRY_POLL_INTERVAL);
+                waited += RETRY_POLL_INTERVAL;
             }
-            pause = (pause * 2).min(longest);
+            backoff = (backoff * 2).min(longest);
         }
     }
 
-    /// Begins a snapshot whose data arrives bit by bit. Dropping the writer discards it.
-    pub fn create(&self, meta: &[u8]) -> Result<SnapshotWriter, Fault> {
-        self.shared.membership.inner.health.check()?;
+    /// Starts a streamed snapshot. Dropping the writer without a commit discards the snapshot.
+    pub fn create(&self, meta: &[u8]) -> Result<SnapshotWriter, StoreError> {
+        self.shared.guard.inner.health.check()?;
         if meta.len() > META_MAX {
-            return Err(Fault::TooLarge {
+            return Err(StoreError::TooLarge {
                 size: meta.len(),
                 limit: META_MAX,
             });
@@ -194,12 +197,11 @@ impl SnapshotStore {
             state.next += 1;
             state.next - 1
         };
-        let name = file_name(&self.shared.membership.name, sequence);
+        let name = file_name(&self.shared.guard.name, sequence);
         let path = self.shared.folder.join(format!("{name}.new"));
-        let file = self
-            .disk()
-            .create(&path)
-            .map_err(|error| Fault::file(format!("cannot create {}", path.display()), &error))?;
+        let file = self.disk().create(&path).map_err(|error| {
+            StoreError::file(format!("cannot create {}", path.display()), &error)
+        })?;
         let mut writer = SnapshotWriter {
             store: self.clone(),
             file,
@@ -207,7 +209,7 @@ impl SnapshotStore {
             path,
             sequence,
             frame: record::begin(Kind::SnapshotMeta, meta.len()),
-            pieces: 0,
+            chunks: 0,
             length: 0,
             unsynced: 0,
             committed: false,
@@ -219,48 +221,51 @@ impl SnapshotStore {
         Ok(writer)
     }
 
-    /// The current snapshot, or `None` if there has never been one. Waits for a free file handle.
-    pub fn load(&self) -> Result<Option<StoredSnapshot>, Fault> {
+    /// Opens the current snapshot, if any. Retries while resources such as file descriptors are
+    /// exhausted.
+    pub fn load(&self) -> Result<Option<StoredSnapshot>, StoreError> {
         self.retry(
             || self.open_current(),
-            |fault| matches!(fault, Fault::Scarce { .. }),
+            |fault| matches!(fault, StoreError::ResourceExhausted { .. }),
         )
     }
 
-    fn open_current(&self) -> Result<Option<StoredSnapshot>, Fault> {
-        self.shared.membership.inner.health.check()?;
+    fn open_current(&self) -> Result<Option<StoredSnapshot>, StoreError> {
+        self.shared.guard.inner.health.check()?;
         let state = self.state();
         let Some(pointer) = state.current.clone() else {
             return Ok(None);
         };
-        let name = file_name(&self.shared.membership.name, pointer.sequence);
+        let name = file_name(&self.shared.guard.name, pointer.sequence);
         let path = self.shared.folder.join(&name);
         let opened = self.disk().open_to_read(&path);
         let file = opened.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Fault::Damaged(self.damage(&name, Problem::Missing)),
-            _ => Fault::file(format!("cannot open {}", path.display()), &error),
+            io::ErrorKind::NotFound => {
+                StoreError::Corrupt(self.damage(&name, RecordError::Missing))
+            }
+            _ => StoreError::file(format!("cannot open {}", path.display()), &error),
         })?;
         drop(state);
         let mut data = SnapshotReader {
-            file: BufReader::with_capacity(PIECE + HEADER, file),
-            group: self.shared.membership.name.clone(),
+            file: BufReader::with_capacity(CHUNK_BYTES + HEADER, file),
+            group: self.shared.guard.name.clone(),
             name,
             frames: 0,
             expected: pointer.length,
             seen: 0,
-            piece: Vec::new(),
+            chunk: Vec::new(),
             position: 0,
             ended: false,
         };
-        let failed = |error: io::Error| match error.downcast::<Damage>() {
-            Ok(damage) => Fault::Damaged(damage),
-            Err(error) => Fault::file(format!("cannot read {}", path.display()), &error),
+        let failed = |error: io::Error| match error.downcast::<Corruption>() {
+            Ok(damage) => StoreError::Corrupt(damage),
+            Err(error) => StoreError::file(format!("cannot read {}", path.display()), &error),
         };
         if data.next_frame().map_err(failed)? != Kind::SnapshotMeta as u8 {
-            let problem = Problem::Contents("it does not begin with its description".into());
-            return Err(Fault::Damaged(data.damage(problem)));
+            let problem = RecordError::Contents("it does not begin with its metadata".into());
+            return Err(StoreError::Corrupt(data.damage(problem)));
         }
-        let meta = std::mem::take(&mut data.piece);
+        let meta = std::mem::take(&mut data.chunk);
         Ok(Some(StoredSnapshot {
             meta,
             length: pointer.length,
@@ -274,19 +279,19 @@ impl SnapshotStore {
         };
         match io::copy(&mut snapshot.data, &mut io::sink()) {
             Ok(_) => Ok(()),
-            Err(error) => Err(match error.downcast::<Damage>() {
-                Ok(damage) => OpenError::Damaged(damage),
+            Err(error) => Err(match error.downcast::<Corruption>() {
+                Ok(damage) => OpenError::Corrupt(damage),
                 Err(source) => failed("cannot read a snapshot in", &self.shared.folder)(source),
             }),
         }
     }
 
-    fn damage(&self, name: &str, problem: Problem) -> Damage {
-        damage(&self.shared.membership.name, name, problem)
+    fn damage(&self, name: &str, problem: RecordError) -> Corruption {
+        damage(&self.shared.guard.name, name, problem)
     }
 
     fn disk(&self) -> &Disk {
-        &self.shared.membership.inner.layout.disk
+        &self.shared.guard.inner.layout.disk
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -297,15 +302,15 @@ impl SnapshotStore {
     }
 }
 
-/// A fault met while opening: damage keeps its name.
-pub(crate) fn open_error(fault: Fault) -> OpenError {
+/// Converts a runtime error into an [`OpenError`], mapping corruption to its own variant.
+pub(crate) fn open_error(fault: StoreError) -> OpenError {
     match fault {
-        Fault::Damaged(damage) => OpenError::Damaged(damage),
-        other => OpenError::Fault(other),
+        StoreError::Corrupt(damage) => OpenError::Corrupt(damage),
+        other => OpenError::StoreError(other),
     }
 }
 
-/// Takes the data of a snapshot that is being saved.
+/// Writes the data of a new snapshot.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     store: SnapshotStore,
@@ -316,30 +321,31 @@ pub struct SnapshotWriter {
     /// The frame under construction.
     frame: Vec<u8>,
     /// Frames written.
-    pieces: u64,
+    chunks: u64,
     length: u64,
     unsynced: u64,
-    /// The record that names the file is written, or may be.
+    /// Whether the pointer to this file may have reached the disk.
     committed: bool,
 }
 
 impl SnapshotWriter {
-    /// Completes the snapshot and makes it the current one. When this returns it is durable.
-    pub fn commit(mut self) -> Result<(), Fault> {
+    /// Durably completes the snapshot and makes it the current one.
+    pub fn commit(mut self) -> Result<(), StoreError> {
         self.finish_file().map_err(|error| self.failed(&error))?;
         let shared = &self.store.shared;
-        let inner = &shared.membership.inner;
-        let key = Key::Slot(shared.membership.group, Slot::Snapshot).encode();
+        let inner = &shared.guard.inner;
+        let key = Key::Slot(shared.guard.group, Slot::Snapshot).encode();
         let pointer = Pointer {
             sequence: self.sequence,
             length: self.length,
         };
         let mut record = record::begin(Kind::Snapshot, 16);
         encode(&pointer, &mut record)?;
-        record::seal(&mut record, &key);
+        record::finish(&mut record, &key);
 
         let mut state = self.store.state();
-        // From here on the record may be on the disk, whatever is reported of it: the file stays.
+        // The pointer may reach the disk even if the write reports an error, so never delete the
+        // file.
         self.committed = true;
         inner.run(Op::Put { key, record })?;
         let previous = state.current.replace(pointer);
@@ -347,10 +353,10 @@ impl SnapshotWriter {
         if let Some(previous) = previous {
             let path = shared
                 .folder
-                .join(file_name(&shared.membership.name, previous.sequence));
+                .join(file_name(&shared.guard.name, previous.sequence));
             if let Err(error) = self.store.disk().remove_file(&path) {
-                // It costs space only; the next opening tries again.
-                tracing::warn!(path = %path.display(), %error, "old snapshot not removed");
+                // The stale file only wastes space, and the next open removes it.
+                tracing::warn!(path = %path.display(), %error, "cannot remove the previous snapshot");
             }
         }
         Ok(())
@@ -362,8 +368,8 @@ impl SnapshotWriter {
         } else {
             self.frame = record::begin(Kind::SnapshotEnd, 16);
         }
-        let end = End {
-            pieces: self.pieces,
+        let end = Trailer {
+            chunks: self.chunks,
             length: self.length,
         };
         encode(&end, &mut self.frame).map_err(io::Error::from)?;
@@ -378,9 +384,9 @@ impl SnapshotWriter {
 
     /// Writes the frame under construction and begins one of kind `next`.
     fn write_frame(&mut self, next: Kind) -> io::Result<()> {
-        record::seal(&mut self.frame, &frame_key(&self.name, self.pieces));
+        record::finish(&mut self.frame, &frame_key(&self.name, self.chunks));
         self.file.write_all(&self.frame)?;
-        self.pieces += 1;
+        self.chunks += 1;
         self.unsynced += self.frame.len() as u64;
         if self.unsynced >= SYNC_EVERY {
             self.file.sync_data()?;
@@ -389,7 +395,7 @@ impl SnapshotWriter {
         self.frame = record::begin(
             next,
             if next == Kind::SnapshotData {
-                PIECE
+                CHUNK_BYTES
             } else {
                 16
             },
@@ -397,18 +403,18 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    fn failed(&self, error: &io::Error) -> Fault {
-        Fault::file(format!("cannot write {}", self.path.display()), error)
+    fn failed(&self, error: &io::Error) -> StoreError {
+        StoreError::file(format!("cannot write {}", self.path.display()), error)
     }
 }
 
 impl Write for SnapshotWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let free = HEADER + PIECE - self.frame.len();
+        let free = HEADER + CHUNK_BYTES - self.frame.len();
         let taken = &data[..free.min(data.len())];
         self.frame.extend_from_slice(taken);
         self.length += taken.len() as u64;
-        if self.frame.len() == HEADER + PIECE {
+        if self.frame.len() == HEADER + CHUNK_BYTES {
             self.write_frame(Kind::SnapshotData)?;
         }
         Ok(taken.len())
@@ -423,13 +429,13 @@ impl Write for SnapshotWriter {
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
         if !self.committed {
-            // What remains is removed at the next opening.
+            // If this fails, the next open removes the file.
             let _ = self.store.disk().remove_file(&self.path);
         }
     }
 }
 
-/// Reads a snapshot's data. Damage is an `InvalidData` error that carries a [`Damage`].
+/// Reads a snapshot's data. Damage is an `InvalidData` error that carries a [`Corruption`].
 #[derive(Debug)]
 pub struct SnapshotReader {
     file: BufReader<DiskFile>,
@@ -438,20 +444,20 @@ pub struct SnapshotReader {
     frames: u64,
     expected: u64,
     seen: u64,
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
     position: usize,
     ended: bool,
 }
 
 impl SnapshotReader {
-    /// Reads and checks the next frame into `piece`; returns its type.
+    /// Reads and checks the next frame into `chunk`; returns its type.
     fn next_frame(&mut self) -> io::Result<u8> {
         let mut header = [0; HEADER];
         self.read_exact_or_damage(&mut header)?;
         let length = record::announced_length(&header);
-        let limit = PIECE.max(META_MAX);
+        let limit = CHUNK_BYTES.max(META_MAX);
         if length > limit {
-            let problem = Problem::Length {
+            let problem = RecordError::Length {
                 expected: limit,
                 found: length,
             };
@@ -461,13 +467,13 @@ impl SnapshotReader {
         frame.resize(HEADER + length, 0);
         self.read_exact_or_damage(&mut frame[HEADER..])?;
         let key = frame_key(&self.name, self.frames);
-        let kind = match record::open_any(&key, &frame) {
+        let kind = match record::verify_any(&key, &frame) {
             Ok((kind, _)) => kind,
             Err(problem) => return Err(self.error(problem)),
         };
         self.frames += 1;
         frame.drain(..HEADER);
-        self.piece = frame;
+        self.chunk = frame;
         self.position = 0;
         Ok(kind)
     }
@@ -476,32 +482,32 @@ impl SnapshotReader {
         let result = self.file.read_exact(buffer);
         result.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => {
-                self.error(Problem::Contents("the file ends too early".into()))
+                self.error(RecordError::Contents("the file ends too early".into()))
             }
             _ => error,
         })
     }
 
     fn finish(&mut self) -> io::Result<()> {
-        let end: Result<End, _> = postcard::from_bytes(&self.piece);
-        let end = end.map_err(|error| self.error(Problem::Contents(error.to_string())))?;
-        let found = End {
-            pieces: self.frames - 1,
+        let end: Result<Trailer, _> = postcard::from_bytes(&self.chunk);
+        let end = end.map_err(|error| self.error(RecordError::Contents(error.to_string())))?;
+        let found = Trailer {
+            chunks: self.frames - 1,
             length: self.seen,
         };
         if end != found || self.seen != self.expected {
             let why = format!("expected {} bytes, {end:?}, found {found:?}", self.expected);
-            return Err(self.error(Problem::Contents(why)));
+            return Err(self.error(RecordError::Contents(why)));
         }
         if self.file.read(&mut [0])? != 0 {
-            return Err(self.error(Problem::Contents("bytes follow its end".into())));
+            return Err(self.error(RecordError::Contents("bytes follow its end".into())));
         }
         self.ended = true;
-        self.piece.clear();
+        self.chunk.clear();
         Ok(())
     }
 
-    fn damage(&self, problem: Problem) -> Damage {
+    fn damage(&self, problem: RecordError) -> Corruption {
         damage(
             &self.group,
             &format!("{}, frame {}", self.name, self.frames),
@@ -509,7 +515,7 @@ impl SnapshotReader {
         )
     }
 
-    fn error(&self, problem: Problem) -> io::Error {
+    fn error(&self, problem: RecordError) -> io::Error {
         io::Error::new(io::ErrorKind::InvalidData, self.damage(problem))
     }
 }
@@ -519,21 +525,21 @@ impl Read for SnapshotReader {
         if buffer.is_empty() {
             return Ok(0);
         }
-        while self.position == self.piece.len() && !self.ended {
+        while self.position == self.chunk.len() && !self.ended {
             let kind = self.next_frame()?;
             if kind == Kind::SnapshotEnd as u8 {
                 self.finish()?;
             } else if kind == Kind::SnapshotData as u8 {
-                self.seen += self.piece.len() as u64;
+                self.seen += self.chunk.len() as u64;
             } else {
                 let expected = Kind::SnapshotData as u8;
-                return Err(self.error(Problem::Type {
+                return Err(self.error(RecordError::Type {
                     expected,
                     found: kind,
                 }));
             }
         }
-        let rest = &self.piece[self.position..];
+        let rest = &self.chunk[self.position..];
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
         self.position += count;
@@ -564,10 +570,10 @@ fn frame_key(name: &str, frame: u64) -> Vec<u8> {
     key
 }
 
-fn damage(group: &str, place: &str, problem: Problem) -> Damage {
-    Damage {
+fn damage(group: &str, location: &str, problem: RecordError) -> Corruption {
+    Corruption {
         record: format!("snapshot of group `{group}`"),
-        place: place.into(),
+        location: location.into(),
         problem,
     }
 }

@@ -1,5 +1,5 @@
-//! Tests of the store as its users see it: openraft's conformance suite, reopening, damage,
-//! failure, and random operations against a model.
+//! Tests of the store's public behaviour: openraft conformance, recovery, corruption, disk failure
+//! and a model check.
 
 mod conformance;
 mod damage;

@@ -1,8 +1,7 @@
-//! The ordered map under the records: sled or, under simulation, one in memory.
+//! The ordered key-value map that stores records: sled, or an in-memory map under simulation.
 //!
-//! Sled works with threads of its own, which a simulation has no place for; and what it loses without its
-//! power is known (see [`crate::database`]). The map that stands in for it keeps what was committed, and
-//! of what came later a part at most.
+//! A deterministic simulation cannot run sled's threads. After a power cut, the in-memory map keeps
+//! all committed writes and a prefix of the later ones.
 
 use std::ops::RangeBounds;
 
@@ -11,8 +10,8 @@ use sled::IVec;
 #[cfg(feature = "simulation")]
 use crate::simulation::SimulatedDisk;
 
-/// A record as it is found: its key and its bytes.
-type Found = Result<(IVec, IVec), sled::Error>;
+/// A key and its record, or a read error.
+type ScanItem = Result<(IVec, IVec), sled::Error>;
 
 /// An open map. Clones share it.
 #[derive(Clone, Debug)]
@@ -22,7 +21,7 @@ pub(crate) enum Tree {
     Simulated(SimulatedDisk),
 }
 
-/// Records in the order of their keys.
+/// An iterator over records in key order.
 #[cfg_attr(
     feature = "simulation",
     expect(
@@ -81,9 +80,9 @@ impl Tree {
 }
 
 impl Iterator for Records {
-    type Item = Found;
+    type Item = ScanItem;
 
-    fn next(&mut self) -> Option<Found> {
+    fn next(&mut self) -> Option<ScanItem> {
         match self {
             Self::Sled(records) => records.next(),
             #[cfg(feature = "simulation")]
@@ -93,7 +92,7 @@ impl Iterator for Records {
 }
 
 impl DoubleEndedIterator for Records {
-    fn next_back(&mut self) -> Option<Found> {
+    fn next_back(&mut self) -> Option<ScanItem> {
         match self {
             Self::Sled(records) => records.next_back(),
             #[cfg(feature = "simulation")]

@@ -1,16 +1,16 @@
-//! The one thread that commits: it takes everything that waits, from all groups, puts it into one
-//! record of the journal, makes that durable, and only then acknowledges.
+//! The writer thread. It batches the queued jobs of all groups into one journal record, syncs it,
+//! and then acknowledges them.
 //!
 //! ```text
 //! log handles ──► queue (bounded by bytes) ──► stage ──► journal ──► fdatasync ──► done
 //!                                                           └──► backlog ──► database, later
 //! ```
-//! The thread owns the journal, the backlog of what the database does not have yet and, per group,
-//! the index of runs. Consecutive appends of a group become one run, so a commit of many entries
-//! costs few keys. Deletions of purged runs are not in the journal, because opening a group finds
-//! such runs again; the committed index rides along at most every [`LAZY`]. When the journal's files
-//! are full and the database is still behind, commits wait for it, and callers for room in the
-//! queue. After the first failure nothing is written or acknowledged any more.
+//! The thread owns the journal, the checkpoint backlog and each group's index of runs. A run stores
+//! consecutive entries under one key. Deletions of purged runs bypass the journal, because opening
+//! a group repeats them. The committed index is written at most once per [`FLUSH_DELAY`].
+//!
+//! If both journal files are full, commits wait for the checkpoint and the queue applies
+//! backpressure. After the first failure, the writer rejects all jobs.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,56 +20,56 @@ use std::time::{Duration, Instant};
 
 use sled::IVec;
 
-use crate::checkpoint::{Backlog, Mark};
+use crate::checkpoint::{Backlog, CheckpointMark};
 use crate::database::{VALUE_MAX, Write, panic_text};
-use crate::fault::{Fault, HealthCell, Problem, damage};
+use crate::fault::{HealthCell, RecordError, StoreError, damage};
 use crate::journal::Journal;
 use crate::keys::{GroupId, Key, Slot};
-use crate::queue::{Encoded, Job, Link, Op, Queue, Run, Taken};
+use crate::queue::{Batch, Encoded, Job, Op, Progress, Queue, Run};
 use crate::record::{self, HEADER, Kind, split_entry};
 
-/// How long the committed index and purges may stay in memory. Longer saves writes; after a
-/// crash a node re-learns that much from its peers.
-const LAZY: Duration = Duration::from_millis(500);
+/// Maximum delay before the committed index and purges are persisted. After a crash, the node
+/// recovers the committed index from its peers.
+const FLUSH_DELAY: Duration = Duration::from_millis(500);
 
-/// Largest body of a one-record run, and bytes of an entry in each part of a long one.
+/// Maximum body size of a record of log entries, in bytes. A larger entry is split into parts.
 const RUN_BODY_MAX: usize = VALUE_MAX - HEADER;
 const PART_MAX: usize = RUN_BODY_MAX - 2;
 
-/// Largest log entry, encoded. Bounds the memory and the time that one commit takes.
+/// Maximum encoded size of a log entry, in bytes. It bounds the memory and duration of a commit.
 pub(crate) const ENTRY_MAX: usize = 8 * 1024 * 1024;
 
-/// The writer's side of one group.
+/// The writer's state for one Raft group.
 #[derive(Default)]
 struct GroupLog {
-    link: Arc<Link>,
+    progress: Arc<Progress>,
     runs: BTreeMap<u64, Run>,
-    building: Option<Building>,
+    open_run: Option<OpenRun>,
     /// Index after the last entry staged.
     next: u64,
     /// Index after the last entry that has reached the backlog and is still in the log.
     logged: u64,
 }
 
-/// A run that still grows.
-struct Building {
+/// A record of consecutive entries that still accepts appends.
+struct OpenRun {
     first: u64,
     count: u64,
     record: Vec<u8>,
 }
 
-/// The thread's state.
+/// The writer thread's state.
 pub(crate) struct Writer {
     queue: Arc<Queue>,
     health: Arc<HealthCell>,
     journal: Journal,
     backlog: Backlog,
     groups: BTreeMap<GroupId, GroupLog>,
-    /// Writes in their order, for the next record of the journal.
+    /// The ordered writes for the next journal record.
     staged: Vec<Write>,
     /// Keys of purged runs, to be deleted from the database. None of them is written again.
     garbage: Vec<IVec>,
-    /// When lazily kept data is written at the latest; `None` when there is none.
+    /// Deadline for persisting deferred writes, or `None` if there are none.
     lazy_due: Option<Instant>,
 }
 
@@ -98,82 +98,95 @@ impl Writer {
         }
     }
 
-    /// Works until the queue is closed and empty.
+    /// Commits batches until the queue is closed and empty.
     pub(crate) fn run(mut self) {
         loop {
-            let taken = self.queue.take(self.lazy_due, self.lazy_due.is_some());
-            if self.take_turn(taken, Instant::now()) {
+            let batch = self.queue.take(self.lazy_due, self.lazy_due.is_some());
+            if self.process_batch(batch, Instant::now()) {
                 return;
             }
         }
     }
 
-    /// Does what waits, without waiting for more, at a time that is not the machine's; tells whether the
-    /// queue is closed and empty.
+    /// Commits one batch at the virtual time `now`, without blocking. Returns true once the queue
+    /// is closed and empty.
     #[cfg(feature = "simulation")]
     pub(crate) fn run_once(&mut self, now: Instant) -> bool {
-        let taken = self.queue.take(Some(Instant::now()), true);
-        self.take_turn(taken, now)
+        let batch = self.queue.take(Some(Instant::now()), true);
+        self.process_batch(batch, now)
     }
 
-    /// When lazily kept data is to be written, if there is any.
+    /// Returns the deadline for persisting deferred writes, if any.
     #[cfg(feature = "simulation")]
     pub(crate) fn lazy_due(&self) -> Option<Instant> {
         self.lazy_due
     }
 
-    fn take_turn(&mut self, taken: Taken, now: Instant) -> bool {
-        if taken.lazy {
-            self.lazy_due.get_or_insert(now + LAZY);
+    fn process_batch(&mut self, batch: Batch, now: Instant) -> bool {
+        if batch.lazy {
+            self.lazy_due.get_or_insert(now + FLUSH_DELAY);
         }
-        self.turn(taken.jobs, taken.closed, now);
-        taken.closed
+        self.process_jobs(batch.jobs, batch.closed, now);
+        batch.closed
     }
 
-    /// One commit, the answers, and then a little tidying.
-    fn turn(&mut self, mut jobs: Vec<Job>, closed: bool, now: Instant) {
-        let settle = closed || jobs.iter().any(|job| matches!(job.op, Op::Settle));
+    /// Commits `jobs`, calls their callbacks, and starts a checkpoint if one is due.
+    fn process_jobs(&mut self, mut jobs: Vec<Job>, closed: bool, now: Instant) {
+        let checkpoint = closed || jobs.iter().any(|job| matches!(job.op, Op::Checkpoint));
         let outcome = self.guarded(|writer| {
-            writer.commit(&mut jobs, settle, now)?;
-            if settle { writer.settle() } else { Ok(()) }
+            writer.commit(&mut jobs, checkpoint, now)?;
+            if checkpoint {
+                writer.checkpoint()
+            } else {
+                Ok(())
+            }
         });
         for job in jobs {
             job.finish(outcome.clone());
         }
         if outcome.is_ok() {
-            // A failure shows in the health; nobody waits for this.
-            self.guarded(Self::tidy).ok();
+            // No job waits for this result. `guarded` records any failure in the health state.
+            self.guarded(Self::maybe_checkpoint).ok();
         }
     }
 
-    /// Does some work unless the store has failed; a failure takes the store down.
-    fn guarded(&mut self, work: impl FnOnce(&mut Self) -> Result<(), Fault>) -> Result<(), Fault> {
+    /// Runs `work` unless the store has failed. An error or panic marks the store as failed.
+    fn guarded(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
         self.health.check()?;
         let result = catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|panic| {
-            Err(Fault::Failed(
+            Err(StoreError::Failed(
                 format!("the writer panicked: {}", panic_text(&*panic)).into(),
             ))
         });
         result.map_err(|fault| {
             tracing::error!(%fault, "storage failed, refusing all further work");
             let fault = match fault {
-                failed @ Fault::Failed(_) => failed,
-                other => Fault::Failed(other.to_string().into()),
+                failed @ StoreError::Failed(_) => failed,
+                other => StoreError::Failed(other.to_string().into()),
             };
             self.health.fail(&fault);
             fault
         })
     }
 
-    fn commit(&mut self, jobs: &mut [Job], settle: bool, now: Instant) -> Result<(), Fault> {
-        let lazy = settle || self.lazy_due.is_some_and(|due| due <= now);
+    fn commit(
+        &mut self,
+        jobs: &mut [Job],
+        checkpoint: bool,
+        now: Instant,
+    ) -> Result<(), StoreError> {
+        let lazy = checkpoint || self.lazy_due.is_some_and(|due| due <= now);
         let durable = lazy || jobs.iter().any(|job| job.durable);
         if durable {
             self.health.commit_began(now);
         }
         for job in jobs.iter_mut() {
-            // The operation is consumed; what remains of the job is its answer.
-            let op = std::mem::replace(&mut job.op, Op::Settle);
+            // Take the operation and leave a placeholder, because the job's callback is still
+            // needed.
+            let op = std::mem::replace(&mut job.op, Op::Checkpoint);
             self.stage(op)?;
         }
         if lazy {
@@ -185,19 +198,19 @@ impl Writer {
             self.lazy_due = None;
             self.health.commit_ended(now, Instant::now());
         } else if !jobs.is_empty() {
-            self.lazy_due.get_or_insert(now + LAZY);
+            self.lazy_due.get_or_insert(now + FLUSH_DELAY);
         }
         Ok(())
     }
 
-    /// Makes what is staged durable, as a whole or not at all.
-    fn write(&mut self) -> Result<(), Fault> {
+    /// Writes the staged records to the journal, atomically and durably.
+    fn write(&mut self) -> Result<(), StoreError> {
         if !self.staged.is_empty() {
             if !self.journal.fits(&self.staged) {
-                self.harvest(true)?;
+                self.poll_checkpoint(true)?;
                 self.journal.release_other()?;
                 self.freeze()?;
-                self.journal.change_files()?;
+                self.journal.rotate()?;
             }
             self.journal.append(&self.staged)?;
         }
@@ -210,14 +223,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Begins to bring the database up to date, once the last time is over.
-    fn freeze(&mut self) -> Result<(), Fault> {
-        self.harvest(true)?;
+    /// Waits for the running checkpoint, then starts the next one.
+    fn freeze(&mut self) -> Result<(), StoreError> {
+        self.poll_checkpoint(true)?;
         if self.backlog.is_empty() {
-            self.journal.settle(self.journal.next());
+            self.journal.mark_checkpointed(self.journal.next());
         } else {
             let next = self.groups.iter().map(|(&group, log)| (group, log.logged));
-            self.backlog.freeze(Mark {
+            self.backlog.freeze(CheckpointMark {
                 journal: self.journal.next(),
                 next: next.collect(),
             });
@@ -225,38 +238,39 @@ impl Writer {
         Ok(())
     }
 
-    /// Brings the database up to date.
-    fn settle(&mut self) -> Result<(), Fault> {
+    /// Runs a full checkpoint and waits for it.
+    fn checkpoint(&mut self) -> Result<(), StoreError> {
         self.freeze()?;
-        self.harvest(true)?;
-        // A record that only frees a file is not part of any mark.
-        self.journal.settle(self.journal.next());
+        self.poll_checkpoint(true)?;
+        // Also cover the empty records from `release_other`, which belong to no checkpoint.
+        self.journal.mark_checkpointed(self.journal.next());
         self.journal.close()
     }
 
-    /// Frees memory: takes note of what has reached the database, and sends it more.
-    fn tidy(&mut self) -> Result<(), Fault> {
-        self.harvest(false)?;
+    /// Collects a completed checkpoint, and starts another if the memtable is too large.
+    fn maybe_checkpoint(&mut self) -> Result<(), StoreError> {
+        self.poll_checkpoint(false)?;
         if self.backlog.is_due() {
             self.freeze()?;
         }
         Ok(())
     }
 
-    /// Takes note of what has reached the database.
-    fn harvest(&mut self, wait: bool) -> Result<(), Fault> {
-        if let Some(mark) = self.backlog.harvest(wait)? {
-            self.journal.settle(mark.journal);
+    /// Advances the journal and log positions if a checkpoint has completed. With `wait`, blocks
+    /// until it completes.
+    fn poll_checkpoint(&mut self, wait: bool) -> Result<(), StoreError> {
+        if let Some(mark) = self.backlog.poll_checkpoint(wait)? {
+            self.journal.mark_checkpointed(mark.journal);
             for (group, next) in mark.next {
                 if let Some(log) = self.groups.get(&group) {
-                    log.link.applied.store(next, Ordering::Release);
+                    log.progress.applied.store(next, Ordering::Release);
                 }
             }
         }
         Ok(())
     }
 
-    fn stage(&mut self, op: Op) -> Result<(), Fault> {
+    fn stage(&mut self, op: Op) -> Result<(), StoreError> {
         match op {
             Op::Append { group, entries } => self.stage_append(group, &entries),
             Op::Truncate { group, from } => self.stage_truncate(group, from)?,
@@ -266,27 +280,27 @@ impl Writer {
                 record,
             } => self.stage_purge(group, upto, record),
             Op::Put { key, record } => self.insert(key, record),
-            Op::Adopt {
+            Op::Register {
                 group,
-                link,
+                progress,
                 runs,
                 garbage,
             } => {
                 let next = runs
                     .last_key_value()
                     .map_or(0, |(first, run)| first + run.count);
-                link.applied.store(next, Ordering::Release);
+                progress.applied.store(next, Ordering::Release);
                 self.garbage.extend(garbage);
                 let log = GroupLog {
-                    link,
+                    progress,
                     runs,
-                    building: None,
+                    open_run: None,
                     next,
                     logged: next,
                 };
                 self.groups.insert(group, log);
             }
-            Op::Settle => {}
+            Op::Checkpoint => {}
         }
         Ok(())
     }
@@ -307,12 +321,12 @@ impl Writer {
 
     fn stage_short(&mut self, group: GroupId, index: u64, entry: &[u8]) {
         let log = self.groups.entry(group).or_default();
-        let full = |run: &mut Building| run.record.len() + entry.len() > VALUE_MAX;
-        if log.building.as_mut().is_some_and(full) {
+        let full = |run: &mut OpenRun| run.record.len() + entry.len() > VALUE_MAX;
+        if log.open_run.as_mut().is_some_and(full) {
             self.close_run(group);
         }
         let log = self.groups.entry(group).or_default();
-        let run = log.building.get_or_insert_with(|| Building {
+        let run = log.open_run.get_or_insert_with(|| OpenRun {
             first: index,
             count: 0,
             record: record::begin(Kind::Run, entry.len()),
@@ -323,7 +337,7 @@ impl Writer {
         log.next = index + 1;
     }
 
-    /// An entry that does not fit in one record becomes a run of its own, over several records.
+    /// Stages an oversized entry by splitting it across several records.
     fn stage_long(&mut self, group: GroupId, index: u64, entry: &[u8]) {
         let parts = entry.len().div_ceil(PART_MAX);
         let parts = u16::try_from(parts).expect("ENTRY_MAX keeps entries below 65,536 parts");
@@ -342,7 +356,7 @@ impl Writer {
             let mut record = record::begin(kind, 2 + piece.len());
             record.extend_from_slice(&parts.to_le_bytes());
             record.extend_from_slice(piece);
-            record::seal(&mut record, &key);
+            record::finish(&mut record, &key);
             self.insert(key, record);
         }
         let log = self.groups.entry(group).or_default();
@@ -352,7 +366,7 @@ impl Writer {
 
     fn close_run(&mut self, group: GroupId) {
         let log = self.groups.entry(group).or_default();
-        let Some(mut run) = log.building.take() else {
+        let Some(mut run) = log.open_run.take() else {
             return;
         };
         log.runs.insert(
@@ -368,18 +382,18 @@ impl Writer {
             part: 0,
         }
         .encode();
-        record::seal(&mut run.record, &key);
+        record::finish(&mut run.record, &key);
         self.insert(key, run.record);
     }
 
-    /// Cuts the log.
-    fn stage_truncate(&mut self, group: GroupId, from: u64) -> Result<(), Fault> {
+    /// Stages the removal of all entries with an index of at least `from`.
+    fn stage_truncate(&mut self, group: GroupId, from: u64) -> Result<(), StoreError> {
         self.close_run(group);
         self.backlog.truncated(group, from);
         let log = self.groups.entry(group).or_default();
         log.next = log.next.min(from);
         log.logged = log.logged.min(from);
-        log.link.applied.fetch_min(from, Ordering::AcqRel);
+        log.progress.applied.fetch_min(from, Ordering::AcqRel);
         let removed = log.runs.split_off(&from);
         let cut = match log.runs.last_entry() {
             Some(mut last) if last.key() + last.get().count > from => {
@@ -406,8 +420,8 @@ impl Writer {
         Ok(())
     }
 
-    /// The run under `key`, reduced to its first `count` entries.
-    fn shortened(&self, key: &Key, count: u64) -> Result<Vec<u8>, Fault> {
+    /// Returns the record under `key`, truncated to its first `count` entries.
+    fn shortened(&self, key: &Key, count: u64) -> Result<Vec<u8>, StoreError> {
         let bytes = key.encode();
         let damaged = |problem| damage(key, problem);
         let staged = self.staged.iter().rev().find(|(key, _)| *key == bytes);
@@ -415,8 +429,8 @@ impl Writer {
             Some((_, record)) => record.as_deref().map(IVec::from),
             None => self.backlog.get(&bytes)?,
         };
-        let record = record.ok_or_else(|| damaged(Problem::Missing))?;
-        let body = record::open(Kind::Run, &bytes, &record).map_err(damaged)?;
+        let record = record.ok_or_else(|| damaged(RecordError::Missing))?;
+        let body = record::verify(Kind::Run, &bytes, &record).map_err(damaged)?;
         let mut rest = body;
         for _ in 0..count {
             (_, rest) = split_entry(rest).map_err(damaged)?;
@@ -441,11 +455,11 @@ impl Writer {
     }
 
     fn stage_committed(&mut self) {
-        self.queue.lazy_taken();
+        self.queue.clear_committed_dirty();
         let mut records = Vec::new();
         for (&group, log) in &self.groups {
             let mut committed = log
-                .link
+                .progress
                 .committed
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner);
@@ -473,10 +487,10 @@ impl Writer {
         self.staged.push((key, None));
     }
 
-    /// Ends all runs: a record of the journal has whole ones only.
+    /// Stages every group's open run, because a journal record holds only complete runs.
     fn close_runs(&mut self) {
         let open = self.groups.iter();
-        let open = open.filter_map(|(&group, log)| log.building.is_some().then_some(group));
+        let open = open.filter_map(|(&group, log)| log.open_run.is_some().then_some(group));
         for group in open.collect::<Vec<_>>() {
             self.close_run(group);
         }

@@ -1,8 +1,8 @@
-//! How fast entries become durable: one group with batches of 1, 16 and 256 entries of 200 bytes,
-//! and 1, 8 and 64 groups that append one entry at a time and share each fdatasync.
+//! Benchmarks durable appends of 200-byte entries. It runs one group with batches of 1, 16 and 256
+//! entries. It also runs 8 and 64 groups that share each fdatasync.
 //!
-//! `cargo bench --package flotilla-storage --features planted-bugs [-- FOLDER]`; FOLDER chooses the
-//! disk. Prints entries per second and the time of one append at p50 and p99.
+//! Run `cargo bench --package flotilla-storage --features planted-bugs [-- FOLDER]`, where FOLDER
+//! selects the disk. It prints entries per second and the p50 and p99 append latency.
 #![expect(clippy::print_stdout, reason = "the table is what a bench is for")]
 
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use flotilla_storage::probe::{Entry, Probe};
 use flotilla_storage::{Identity, Storage};
 
-/// Longer runs vary less.
+/// Duration of each benchmark case.
 const RUN: Duration = Duration::from_secs(3);
 
 fn main() {
@@ -80,7 +80,7 @@ async fn append(mut probe: Probe, batch: u64) -> Vec<Duration> {
         let queued = probe.append(entries).await.expect("an append");
         queued.await.expect("a working disk");
         times.push(start.elapsed());
-        // What a state machine does after a snapshot, so that the log does not only grow.
+        // Purge periodically, as Raft does after a snapshot, to bound the log's size.
         if next % 4096 < batch && next > 20_000 {
             probe.purge(1, next - 20_000).await.expect("a purge");
         }

@@ -1,4 +1,4 @@
-//! openraft's own suite against the store, also with the folder reopened between the steps.
+//! Runs openraft's storage test suite, with and without reopening the store after each write.
 
 use std::fmt::Debug;
 use std::io;
@@ -20,18 +20,18 @@ use super::support::{self, Log, Types};
 use crate::{SnapshotStore, Storage};
 
 #[tokio::test]
-async fn the_store_conforms() {
+async fn store_passes_the_openraft_suite() {
     Suite::test_all(Direct).await.expect("openraft's suite");
 }
 
 #[tokio::test]
-async fn the_store_conforms_when_reopened_after_every_step() {
+async fn store_passes_the_openraft_suite_when_reopened_after_every_write() {
     Suite::test_all(WithReopening)
         .await
         .expect("openraft's suite");
 }
 
-/// An open store that can be closed and opened again under its users.
+/// A store that tests can reopen while openraft's suite uses it.
 struct Session {
     folder: TempDir,
     open: Mutex<Option<(Storage, Log, SnapshotStore)>>,
@@ -150,25 +150,25 @@ impl RaftLogStorage<Types> for Reopening {
     }
 }
 
-type Standing = (Option<LogIdOf<Types>>, StoredMembershipOf<Types>);
+type AppliedState = (Option<LogIdOf<Types>>, StoredMembershipOf<Types>);
 
-/// A state machine that only knows where it stands; its snapshots are in the snapshot store.
+/// A state machine that tracks only the applied log id and the membership.
 #[derive(Clone)]
 struct Machine {
     session: Arc<Session>,
-    standing: Arc<Mutex<Standing>>,
+    applied: Arc<Mutex<AppliedState>>,
 }
 
 impl Machine {
     fn new(session: Arc<Session>) -> Self {
         Self {
             session,
-            standing: Arc::default(),
+            applied: Arc::default(),
         }
     }
 
-    fn standing(&self) -> Standing {
-        self.standing.lock().expect("no test panicked").clone()
+    fn applied(&self) -> AppliedState {
+        self.applied.lock().expect("no test panicked").clone()
     }
 }
 
@@ -176,7 +176,7 @@ impl RaftSnapshotBuilder<Types> for Machine {
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Vec<u8>>> {
-        let (last_log_id, last_membership) = self.standing();
+        let (last_log_id, last_membership) = self.applied();
         let meta = SnapshotMetaOf::<Types> {
             last_log_id,
             last_membership,
@@ -194,8 +194,8 @@ impl RaftStateMachine<Types> for Machine {
     type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> io::Result<Standing> {
-        Ok(self.standing())
+    async fn applied_state(&mut self) -> io::Result<AppliedState> {
+        Ok(self.applied())
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
@@ -204,10 +204,10 @@ impl RaftStateMachine<Types> for Machine {
     {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let mut standing = self.standing.lock().expect("no test panicked");
-            standing.0 = Some(entry.log_id);
+            let mut applied = self.applied.lock().expect("no test panicked");
+            applied.0 = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
-                standing.1 = StoredMembershipOf::<Types>::new(Some(entry.log_id), membership);
+                applied.1 = StoredMembershipOf::<Types>::new(Some(entry.log_id), membership);
             }
             if let Some(responder) = responder {
                 responder.send(String::new());
@@ -227,8 +227,8 @@ impl RaftStateMachine<Types> for Machine {
     ) -> io::Result<()> {
         let bytes = postcard::to_allocvec(meta).map_err(io::Error::other)?;
         self.session.snapshots().save(&bytes, &snapshot[..])?;
-        let mut standing = self.standing.lock().expect("no test panicked");
-        *standing = (meta.last_log_id, meta.last_membership.clone());
+        let mut applied = self.applied.lock().expect("no test panicked");
+        *applied = (meta.last_log_id, meta.last_membership.clone());
         Ok(())
     }
 

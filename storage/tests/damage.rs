@@ -1,5 +1,4 @@
-//! What happens to a store whose bytes were changed behind its back, whose disk fails, or that is
-//! opened by the wrong one.
+//! Tests of corrupt data, disk failures and identity mismatches.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +11,7 @@ use crate::identity::Layout;
 use crate::keys::{GroupId, Key, Slot};
 use crate::probe::{Entry, Probe};
 use crate::writer::ENTRY_MAX;
-use crate::{Damage, Fault, Identity, OpenError, Problem, Storage};
+use crate::{Corruption, Identity, OpenError, RecordError, Storage, StoreError};
 
 /// Changes the database of a closed store.
 fn tamper(folder: &Path, key: &Key, change: impl FnOnce(Vec<u8>) -> Option<Vec<u8>>) {
@@ -57,7 +56,7 @@ fn run(first: u64, part: u16) -> Key {
     }
 }
 
-/// A store with a vote, a purge, a long entry and several runs: 2–3, 4, 5–8.
+/// Creates a store with a vote and a purge. Its entry runs are 2–3, 4 (oversized) and 5–8.
 async fn filled(folder: &Path) {
     let (storage, mut probe) = open_probe(folder);
     probe.vote(3).await.expect("a vote");
@@ -81,7 +80,7 @@ async fn filled(folder: &Path) {
 }
 
 #[tokio::test]
-async fn a_damaged_record_is_named_and_nothing_opens() {
+async fn open_fails_and_names_the_corrupt_record() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     filled(folder.path()).await;
     let cases = [
@@ -97,20 +96,20 @@ async fn a_damaged_record_is_named_and_nothing_opens() {
         copy_folder(folder.path(), copy.path());
         tamper(copy.path(), &key, flip_last);
         let refused = refusal(copy.path());
-        let OpenError::Damaged(Damage {
+        let OpenError::Corrupt(Corruption {
             record, problem, ..
         }) = &refused
         else {
             panic!("{refused}")
         };
         assert_eq!(record, name);
-        assert!(matches!(problem, Problem::Checksum { .. }), "{problem}");
+        assert!(matches!(problem, RecordError::Checksum { .. }), "{problem}");
         assert!(refused.to_string().contains("cluster remove"), "{refused}");
     }
 }
 
 #[tokio::test]
-async fn a_record_under_anothers_name_is_damage() {
+async fn record_under_the_wrong_key_fails_its_checksum() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     filled(folder.path()).await;
     let mut vote = Vec::new();
@@ -121,15 +120,15 @@ async fn a_record_under_anothers_name_is_damage() {
     tamper(folder.path(), &slot(Slot::Purged), |_| Some(vote));
     assert!(matches!(
         refusal(folder.path()),
-        OpenError::Damaged(Damage {
-            problem: Problem::Checksum { .. },
+        OpenError::Corrupt(Corruption {
+            problem: RecordError::Checksum { .. },
             ..
         })
     ));
 }
 
 #[tokio::test]
-async fn missing_entries_are_a_gap_and_missing_parts_are_damage() {
+async fn open_detects_missing_entries_and_missing_entry_parts() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     filled(folder.path()).await;
     for (key, after, found) in [(run(2, 0), 1, 4), (run(5, 0), 0, 0)] {
@@ -137,7 +136,7 @@ async fn missing_entries_are_a_gap_and_missing_parts_are_damage() {
         copy_folder(folder.path(), copy.path());
         tamper(copy.path(), &key, |_| None);
         if key == run(5, 0) {
-            // The end of the log cannot be told from entries never written: nothing to report.
+            // A missing log tail is indistinguishable from entries that were never written.
             drop(open_probe(copy.path()));
             continue;
         }
@@ -150,16 +149,16 @@ async fn missing_entries_are_a_gap_and_missing_parts_are_damage() {
     }
     tamper(folder.path(), &run(4, 3), |_| None);
     match refusal(folder.path()) {
-        OpenError::Damaged(damage) => {
+        OpenError::Corrupt(damage) => {
             assert_eq!(damage.record, "part 3 of log entry 4 of group number 1");
-            assert_eq!(damage.problem, Problem::Missing);
+            assert_eq!(damage.problem, RecordError::Missing);
         }
         other => panic!("{other}"),
     }
 }
 
 #[tokio::test]
-async fn after_a_failed_fdatasync_everything_is_refused() {
+async fn store_rejects_all_operations_after_a_failed_fdatasync() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     drop(open_probe(folder.path()));
     let storage = Storage::open_planted(folder.path(), identity(), Plant::FailFdatasync(4))
@@ -193,7 +192,7 @@ async fn after_a_failed_fdatasync_everything_is_refused() {
     assert!(probe.snapshots().load().is_err());
     let health = storage.health();
     assert!(
-        matches!(health.failure, Some(Fault::Failed(_))),
+        matches!(health.failure, Some(StoreError::Failed(_))),
         "{health:?}"
     );
     drop(probe);
@@ -205,7 +204,7 @@ async fn after_a_failed_fdatasync_everything_is_refused() {
 }
 
 #[tokio::test]
-async fn a_snapshot_whose_record_may_be_on_the_disk_stays() {
+async fn snapshot_file_survives_a_failed_pointer_sync() {
     let mut failures = 0;
     for sync in 0..6 {
         let folder = tempfile::tempdir().expect("a temporary folder");
@@ -237,7 +236,7 @@ async fn a_snapshot_whose_record_may_be_on_the_disk_stays() {
 }
 
 #[tokio::test]
-async fn a_folder_opens_once_for_its_owner_only() {
+async fn open_requires_the_lock_and_a_matching_identity() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let open = |cluster: Option<&str>, node| {
         Storage::open(
@@ -289,7 +288,7 @@ async fn a_folder_opens_once_for_its_owner_only() {
 }
 
 #[tokio::test]
-async fn a_group_opens_once_and_is_free_after_its_last_handle() {
+async fn group_reopens_only_after_its_last_handle_is_dropped() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe) = open_probe(folder.path());
     assert!(matches!(
@@ -324,7 +323,7 @@ async fn a_group_opens_once_and_is_free_after_its_last_handle() {
 }
 
 #[tokio::test]
-async fn misuse_is_refused_and_changes_nothing() {
+async fn invalid_appends_are_rejected_and_leave_the_log_unchanged() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe) = open_probe(folder.path());
     fill(&mut probe, 0..3).await;
@@ -365,7 +364,7 @@ async fn misuse_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_named() {
+async fn open_fails_and_names_the_corrupt_snapshot() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, probe) = open_probe(folder.path());
     let data: Vec<u8> = (0..600_000u32).map(|byte| (byte % 251) as u8).collect();
@@ -377,13 +376,13 @@ async fn a_damaged_snapshot_is_named() {
         .snapshots()
         .save(b"about", &data[..])
         .expect("a snapshot");
-    // A snapshot that never becomes one.
+    // Leave a partial snapshot file behind, as a crash would.
     let mut unfinished = probe.snapshots().create(b"unfinished").expect("a snapshot");
     std::io::Write::write_all(&mut unfinished, &data).expect("a write");
     std::mem::forget(unfinished);
     drop(probe);
     storage.close();
-    // The forgotten writer keeps the folder locked, as a killed process would not.
+    // Use a copy of the folder, because the leaked writer still references the store.
     let copy = tempfile::tempdir().expect("a temporary folder");
     copy_folder(folder.path(), copy.path());
     let files = || -> Vec<_> {
@@ -423,7 +422,7 @@ async fn a_damaged_snapshot_is_named() {
         }
         fs::write(&path, bytes).expect("a write");
         match refusal(copy.path()) {
-            OpenError::Damaged(damage) => {
+            OpenError::Corrupt(damage) => {
                 assert_eq!(damage.record, "snapshot of group `home`", "change {change}");
             }
             other => panic!("{other}"),
@@ -432,8 +431,8 @@ async fn a_damaged_snapshot_is_named() {
     fs::remove_file(&path).expect("a removal");
     assert!(matches!(
         refusal(copy.path()),
-        OpenError::Damaged(Damage {
-            problem: Problem::Missing,
+        OpenError::Corrupt(Corruption {
+            problem: RecordError::Missing,
             ..
         })
     ));

@@ -1,4 +1,4 @@
-//! Snapshots that cannot be saved at once: without free file handles, or without their folder.
+//! Tests of snapshot retries when file descriptors are exhausted or the folder is missing.
 
 use std::fs::File;
 use std::process::Command;
@@ -8,14 +8,14 @@ use super::support::open_probe;
 use crate::Storage;
 use crate::handles::with_handle;
 
-/// Set for the process that has few handles.
+/// Environment variable that marks the child process with the low descriptor limit.
 const IS_CHILD: &str = "FLOTILLA_FEW_HANDLES";
 
 fn open_null() -> std::io::Result<File> {
     File::open("/dev/null")
 }
 
-/// The limit is the process's, so a process of its own meets it.
+/// Runs in a child process, because the descriptor limit applies to the whole process.
 #[test]
 fn snapshots_survive_a_lack_of_file_handles() {
     if std::env::var_os(IS_CHILD).is_some() {
@@ -30,10 +30,10 @@ fn snapshots_survive_a_lack_of_file_handles() {
         .env(IS_CHILD, "1")
         .output()
         .expect("it runs");
-    let told = String::from_utf8_lossy(&ended.stdout);
+    let output = String::from_utf8_lossy(&ended.stdout);
     assert!(
-        ended.status.success() && told.contains("1 passed"),
-        "{told}"
+        ended.status.success() && output.contains("1 passed"),
+        "{output}"
     );
 }
 
@@ -48,7 +48,7 @@ fn save_without_handles() {
     saved.expect("the reserve suffices");
     assert_eq!(storage.health().retries, 0);
 
-    // Now the reserve goes too.
+    // Exhaust the reserved descriptors too.
     while let Ok(file) = with_handle(open_null) {
         held.push(file);
     }
@@ -72,7 +72,7 @@ fn until_retried(storage: &Storage) {
 }
 
 #[test]
-fn a_snapshot_that_the_system_refuses_is_tried_again() {
+fn snapshot_save_retries_after_an_io_error() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, probe) = open_probe(folder.path());
     let (there, away) = (folder.path().join("snapshots"), folder.path().join("away"));
@@ -86,7 +86,7 @@ fn a_snapshot_that_the_system_refuses_is_tried_again() {
 }
 
 #[test]
-fn a_closed_store_gives_up_on_a_snapshot() {
+fn closing_the_store_stops_snapshot_retries() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, probe) = open_probe(folder.path());
     std::fs::remove_dir(folder.path().join("snapshots")).expect("an empty folder");

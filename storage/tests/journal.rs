@@ -1,7 +1,7 @@
-//! The journal: torn tails, damage before intact records, crashes at every stage of a checkpoint,
-//! a database that cannot keep up, and folders from before there was a journal.
+//! Journal tests: torn writes, corruption, crashes during checkpoints, backpressure and older
+//! formats.
 //!
-//! A copy of the folder of an open store is what a crash would have left.
+//! The tests simulate a crash by copying the folder of an open store.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use super::support::{copy_folder, entry, fill, identity, open_probe};
 use crate::fault::Plant;
 use crate::journal::FILES;
 use crate::probe::{Contents, Entry, Probe};
-use crate::{Damage, OpenError, Problem, Storage};
+use crate::{Corruption, OpenError, RecordError, Storage};
 
 const BLOCK: usize = 4096;
 
@@ -23,19 +23,19 @@ fn crash(open: &Path) -> tempfile::TempDir {
     copy
 }
 
-/// Keeps the database from being written while it is held.
+/// Stalls checkpoints while its guard is held.
 struct Gate(Arc<AtomicBool>);
 
-struct Held<'a>(&'a AtomicBool);
+struct GateGuard<'a>(&'a AtomicBool);
 
 impl Gate {
-    fn hold(&self) -> Held<'_> {
+    fn hold(&self) -> GateGuard<'_> {
         self.0.store(true, Ordering::Relaxed);
-        Held(&self.0)
+        GateGuard(&self.0)
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for GateGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }
@@ -61,15 +61,15 @@ fn read(folder: &Path) -> [Vec<u8>; 2] {
     FILES.map(|name| fs::read(folder.join("journal").join(name)).expect("a file"))
 }
 
-fn damage(folder: &Path) -> Damage {
+fn damage(folder: &Path) -> Corruption {
     match Storage::open(folder, identity()) {
-        Err(OpenError::Damaged(damage)) => damage,
+        Err(OpenError::Corrupt(damage)) => damage,
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("the damage was not noticed"),
     }
 }
 
-/// The blocks in which two states of a file differ.
+/// Returns the indices of the blocks that differ between two versions of a file.
 fn changed(before: &[u8], after: &[u8]) -> Vec<usize> {
     let blocks = after.len().max(before.len()) / BLOCK;
     let block = |bytes: &[u8], index: usize| {
@@ -82,7 +82,7 @@ fn changed(before: &[u8], after: &[u8]) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_survives_without_the_database() {
+async fn acknowledged_writes_survive_a_crash_before_the_checkpoint() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe, gate) = gated(folder.path());
     let held = gate.hold();
@@ -94,7 +94,7 @@ async fn what_was_acknowledged_survives_without_the_database() {
     fill(&mut probe, 7..8).await;
     let copy = crash(folder.path());
     drop(held);
-    // Twice: the replay itself may be interrupted, or happen again.
+    // Open twice to check that replay is idempotent.
     for _ in 0..2 {
         let left = contents(copy.path()).await;
         assert_eq!((left.vote, left.purged), (Some(7), Some((1, 1))));
@@ -102,9 +102,9 @@ async fn what_was_acknowledged_survives_without_the_database() {
     }
 }
 
-/// Any prefix, and any selection, of the last record's blocks may have arrived.
+/// A crash may persist any subset of the last record's blocks.
 #[tokio::test]
-async fn a_torn_tail_is_as_if_it_had_not_been() {
+async fn recovery_ignores_a_torn_last_record() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe) = open_probe(folder.path());
     fill(&mut probe, 0..10).await;
@@ -123,7 +123,7 @@ async fn a_torn_tail_is_as_if_it_had_not_been() {
     let file = usize::from(before[0] == after[0]);
     let blocks = changed(&before[file], &after[file]);
     assert!(blocks.len() > 5, "a record of several blocks");
-    // The first so many blocks; and all but one of them.
+    // Try every prefix of the blocks, and every subset that lacks one block.
     let prefixes = (0..=blocks.len()).map(|count| blocks[..count].to_vec());
     let holes = blocks.iter().map(|hole| {
         let rest = blocks.iter().filter(|block| *block != hole);
@@ -134,8 +134,8 @@ async fn a_torn_tail_is_as_if_it_had_not_been() {
         let mut bytes = before[file].clone();
         bytes.resize(after[file].len(), 0);
         for block in &arrived {
-            let place = block * BLOCK..(block + 1) * BLOCK;
-            bytes[place.clone()].copy_from_slice(&after[file][place]);
+            let location = block * BLOCK..(block + 1) * BLOCK;
+            bytes[location.clone()].copy_from_slice(&after[file][location]);
         }
         fs::write(torn.path().join("journal").join(FILES[file]), bytes).expect("a write");
         let (storage, mut probe) = open_probe(torn.path());
@@ -155,29 +155,29 @@ async fn a_torn_tail_is_as_if_it_had_not_been() {
 }
 
 #[tokio::test]
-async fn damage_before_an_intact_record_is_named() {
+async fn corruption_before_an_intact_record_is_reported() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe, gate) = gated(folder.path());
     let held = gate.hold();
-    let mut places = Vec::new();
+    let mut offsets = Vec::new();
     for index in 0..4 {
         let before = read(folder.path());
         fill(&mut probe, index..index + 1).await;
         let after = read(folder.path());
         let file = usize::from(before[0] == after[0]);
-        places.push((file, changed(&before[file], &after[file])[0] * BLOCK));
+        offsets.push((file, changed(&before[file], &after[file])[0] * BLOCK));
     }
     let saved = crash(folder.path());
     drop(held);
-    for (number, &(file, byte)) in places.iter().enumerate() {
+    for (number, &(file, byte)) in offsets.iter().enumerate() {
         for at in [0, 1, 3, 8, 12, 40] {
             let copy = crash(saved.path());
             let path = copy.path().join("journal").join(FILES[file]);
             let mut bytes = fs::read(&path).expect("the file");
             bytes[byte + at] ^= 0x10;
             fs::write(&path, bytes).expect("a write");
-            if number + 1 == places.len() {
-                // Nothing shows that the last one was acknowledged.
+            if number + 1 == offsets.len() {
+                // A corrupt last record is indistinguishable from a torn write.
                 let left = contents(copy.path()).await;
                 assert_eq!(left.entries, (0..3).map(entry).collect::<Vec<_>>());
                 continue;
@@ -185,13 +185,16 @@ async fn damage_before_an_intact_record_is_named() {
             let damage = damage(copy.path());
             assert!(damage.record.starts_with("record "), "{damage}");
             assert!(damage.record.ends_with(" of the journal"), "{damage}");
-            assert!(matches!(damage.problem, Problem::Contents(_)), "{damage}");
+            assert!(
+                matches!(damage.problem, RecordError::Contents(_)),
+                "{damage}"
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn a_journal_that_is_gone_is_a_loss() {
+async fn missing_or_empty_journal_fails_to_open() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe) = open_probe(folder.path());
     fill(&mut probe, 0..3).await;
@@ -209,14 +212,14 @@ async fn a_journal_that_is_gone_is_a_loss() {
     }
     let refused = damage(copy.path());
     assert_eq!(refused.record, "journal");
-    assert_eq!(refused.problem, Problem::Missing);
+    assert_eq!(refused.problem, RecordError::Missing);
     fs::remove_dir_all(copy.path().join("journal")).expect("a removal");
     let refused = Storage::open(copy.path(), identity()).expect_err("the folder is missing");
     assert!(refused.to_string().contains("`journal`"), "{refused}");
 }
 
-/// The journal is behind the database: the crash came after a checkpoint, before its files were
-/// used again or a record said that they may be.
+/// Simulates a crash after a checkpoint, before the journal has recorded the new checkpoint
+/// position.
 #[tokio::test]
 async fn a_replay_over_a_newer_database_changes_nothing() {
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -243,10 +246,9 @@ async fn a_replay_over_a_newer_database_changes_nothing() {
     assert_eq!(contents(folder.path()).await, expected);
 }
 
-/// Crash upon crash, each before anything of its round is in the database, after both files have
-/// been started over a few times.
+/// Rotates the journal several times, then crashes repeatedly, each time before a checkpoint.
 #[tokio::test]
-async fn crashes_may_follow_each_other() {
+async fn log_survives_repeated_crashes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe) = open_probe(folder.path());
     for index in 0..120 {
@@ -272,7 +274,7 @@ async fn crashes_may_follow_each_other() {
         drop(probe);
         storage.close();
         if round % 2 == 0 {
-            // Opened and closed in an orderly way, or not at all, before the next round.
+            // Every second round adds a clean open and close between two crashes.
             assert_eq!(contents(left.path()).await.last, Some((1, next - 1)));
         }
         from = left;
@@ -282,7 +284,7 @@ async fn crashes_may_follow_each_other() {
 }
 
 #[tokio::test]
-async fn a_full_journal_holds_callers_back_until_the_database_follows() {
+async fn full_journal_blocks_appends_until_the_checkpoint_completes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, mut probe, gate) = gated(folder.path());
     let held = gate.hold();
@@ -309,7 +311,7 @@ async fn a_full_journal_holds_callers_back_until_the_database_follows() {
     for index in stuck + 1..200 {
         queued.push(probe.append(vec![entry(index)]).await.expect("an append"));
     }
-    // Reading goes on meanwhile, what is not durable yet included.
+    // Reads still succeed, and include entries that are not durable yet.
     assert_eq!(probe.read(0, 200).await.expect("a read").len(), 200);
     let copy = crash(folder.path());
     drop(held);
@@ -325,7 +327,7 @@ async fn a_full_journal_holds_callers_back_until_the_database_follows() {
 }
 
 #[tokio::test]
-async fn a_batch_larger_than_a_file_is_taken() {
+async fn batch_larger_than_a_journal_file_is_durable() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_storage, mut probe) = open_probe(folder.path());
     for round in 0..4 {
@@ -346,7 +348,7 @@ async fn a_batch_larger_than_a_file_is_taken() {
 }
 
 #[tokio::test]
-async fn a_failing_checkpoint_takes_the_store_down_and_loses_nothing() {
+async fn checkpoint_error_fails_the_store_without_losing_entries() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     drop(open_probe(folder.path()));
     let plant = Plant::FailCheckpoint(2);
@@ -376,7 +378,7 @@ fn folder_of_an_older_format_is_rejected_before_any_write() {
     for format in 1..crate::FORMAT {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = folder.path().join("identity");
-        let text = crate::identity::seal(format!("flotilla-storage {format}\nnode 1\n"));
+        let text = crate::identity::append_checksum(format!("flotilla-storage {format}\nnode 1\n"));
         fs::write(&file, &text).expect("a write");
         let error = Storage::open(folder.path(), identity()).expect_err("an older format");
         assert!(matches!(error, OpenError::Format { found, .. } if found == format));

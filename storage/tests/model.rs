@@ -1,4 +1,4 @@
-//! Random operations against a model in memory, with reopening.
+//! Compares the store with an in-memory model under random operations, including reopening.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +10,18 @@ use crate::{SnapshotStore, Storage};
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Appends this many entries with texts of this length; waits or leaves it in flight.
+    /// Appends `count` entries of about `length` bytes. With `wait`, waits until they are durable.
     Append {
         count: u64,
         length: usize,
         wait: bool,
     },
-    /// Removes this many entries from the end.
+    /// Removes `back` entries from the end of the log.
     Truncate {
         back: u64,
     },
-    /// Forgets entries; up to this many beyond the end.
+    /// Purges `permille` thousandths of the log. A full purge extends `beyond` indices past the
+    /// end.
     Purge {
         permille: u64,
         beyond: u64,
@@ -35,9 +36,9 @@ enum Step {
         permille: u64,
         count: u64,
     },
-    /// Closes everything and opens it again.
+    /// Closes and reopens the store.
     Reopen,
-    /// Drops the group's handles and opens it again in the open store.
+    /// Reopens the group while the store stays open.
     Release,
 }
 
@@ -46,7 +47,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (1..40u64, length, any::<bool>())
             .prop_map(|(count, length, wait)| {
-                // Long texts come in small numbers, to keep a case short.
+                // Limit the number of large entries to keep the test fast.
                 let count = if length > 1_000 { 1 + count % 3 } else { count };
                 Step::Append { count, length, wait }
             }),
@@ -62,7 +63,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What the store must show.
+/// The expected state of the store.
 #[derive(Default)]
 struct Model {
     entries: BTreeMap<u64, Entry>,
@@ -91,7 +92,7 @@ impl Model {
         self.purged.map_or(0, |(_, index)| index + 1)
     }
 
-    fn place(&self, permille: u64) -> u64 {
+    fn location(&self, permille: u64) -> u64 {
         self.first() + (self.next() - self.first()) * permille / 1000
     }
 
@@ -155,9 +156,9 @@ async fn run(steps: Vec<Step>) {
                 model.term += 1;
             }
             Step::Purge { permille, beyond } => {
-                let upto = match model.place(permille) {
-                    place if place >= model.next() => model.next() + beyond,
-                    place => place,
+                let upto = match model.location(permille) {
+                    location if location >= model.next() => model.next() + beyond,
+                    location => location,
                 };
                 let term = model
                     .entries
@@ -190,7 +191,7 @@ async fn run(steps: Vec<Step>) {
                 model.snapshot = Some((meta, data));
             }
             Step::Read { permille, count } => {
-                let from = model.place(permille);
+                let from = model.location(permille);
                 let read = probe.read(from, from + count).await.expect("a read");
                 let range = model.entries.range(from..from + count);
                 let expected: Vec<Entry> = range.map(|(_, entry)| entry.clone()).collect();
@@ -245,7 +246,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, max_shrink_iters: 200, ..Default::default() })]
 
     #[test]
-    fn any_sequence_reads_back_as_it_was(steps in prop::collection::vec(step(), 1..40)) {
+    fn store_matches_the_model_for_any_operation_sequence(steps in prop::collection::vec(step(), 1..40)) {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         runtime.expect("a runtime").block_on(run(steps));
     }

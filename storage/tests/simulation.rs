@@ -1,4 +1,4 @@
-//! The disk in memory keeps its promises, and no more than them.
+//! Tests of the simulated disk's durability guarantees.
 
 use std::io::Read;
 use std::path::Path;
@@ -8,7 +8,7 @@ use crate::simulation::SimulatedDisk;
 
 const FOLDER: &str = "data";
 
-/// A disk with a folder whose name is durable.
+/// Creates a simulated disk with one durable folder.
 fn disk(seed: u64) -> (SimulatedDisk, Disk) {
     let simulated = SimulatedDisk::new(seed);
     let disk = Disk::Simulated(simulated.clone());
@@ -25,7 +25,7 @@ fn contents(disk: &Disk, name: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn what_was_synced_survives_whatever_the_seed() {
+fn synced_data_survives_a_power_cut() {
     for seed in 0..64 {
         let (simulated, disk) = disk(seed);
         let path = Path::new(FOLDER).join("kept");
@@ -44,7 +44,7 @@ fn what_was_synced_survives_whatever_the_seed() {
 }
 
 #[test]
-fn what_was_not_synced_goes_for_some_seeds_and_stays_for_others() {
+fn unsynced_data_is_lost_torn_or_intact_depending_on_the_seed() {
     let (mut gone, mut whole, mut torn, mut nameless) = (0, 0, 0, 0);
     for seed in 0..256 {
         let (simulated, disk) = disk(seed);
@@ -66,7 +66,7 @@ fn what_was_not_synced_goes_for_some_seeds_and_stays_for_others() {
 }
 
 #[test]
-fn a_rename_is_there_or_not() {
+fn rename_is_atomic_across_a_power_cut() {
     for seed in 0..64 {
         let (simulated, disk) = disk(seed);
         let (from, to) = (Path::new(FOLDER).join("a"), Path::new(FOLDER).join("b"));
@@ -83,7 +83,7 @@ fn a_rename_is_there_or_not() {
 }
 
 #[test]
-fn a_program_that_ends_loses_nothing() {
+fn process_crash_preserves_unsynced_writes() {
     let (simulated, disk) = disk(1);
     let path = Path::new(FOLDER).join("new");
     let file = disk.create(&path).expect("a file");
@@ -98,7 +98,7 @@ fn a_program_that_ends_loses_nothing() {
 }
 
 #[test]
-fn the_power_goes_at_the_operation_that_was_named() {
+fn cut_after_interrupts_the_scheduled_operation() {
     let (simulated, disk) = disk(1);
     let file = disk.create(&Path::new(FOLDER).join("new")).expect("a file");
     simulated.cut_after(2);
@@ -106,5 +106,5 @@ fn the_power_goes_at_the_operation_that_was_named() {
     file.write_all_at(b"two", 3).expect("a write");
     assert!(file.write_all_at(b"three", 6).is_err());
     assert!(!simulated.is_on());
-    assert_eq!(simulated.figures().cuts_inside, 1);
+    assert_eq!(simulated.stats().cuts_inside, 1);
 }

@@ -1,4 +1,4 @@
-//! Short names for the steps that many tests take.
+//! Shared helpers of the storage tests.
 
 use std::path::Path;
 
@@ -31,7 +31,7 @@ pub(crate) fn open_probe(path: &Path) -> (Storage, Probe) {
     (storage, probe)
 }
 
-/// Appends and waits until it is durable.
+/// Appends entries and waits until they are durable.
 pub(crate) async fn append(log: &mut Log, entries: Vec<EntryOf<Types>>) -> std::io::Result<()> {
     let (sender, receiver) = Types::oneshot();
     log.append(entries, IOFlushed::<Types>::signal(sender))
@@ -47,7 +47,7 @@ pub(crate) fn entry(index: u64) -> Entry {
     }
 }
 
-/// Appends `range` at once and waits until it is durable.
+/// Appends one batch with the indices in `range`, and waits until it is durable.
 pub(crate) async fn fill(probe: &mut Probe, range: std::ops::Range<u64>) {
     let queued = probe
         .append(range.map(entry).collect())
@@ -56,7 +56,7 @@ pub(crate) async fn fill(probe: &mut Probe, range: std::ops::Range<u64>) {
     queued.await.expect("a working disk");
 }
 
-/// Every file under a folder with its contents, to put back later.
+/// Copies a folder recursively.
 pub(crate) fn copy_folder(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder");
     for entry in std::fs::read_dir(from).expect("a folder") {

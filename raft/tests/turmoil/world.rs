@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flotilla_model::State;
 use flotilla_raft::Role;
-use flotilla_storage::simulation::{DiskFigures, SimulatedDisk};
+use flotilla_storage::simulation::{DiskStats, SimulatedDisk};
 
 use crate::entropy;
 use crate::network::host;
@@ -25,7 +25,7 @@ const RESTART: std::ops::Range<u64> = 20..1500;
 pub(crate) struct Outcome {
     pub(crate) violations: Vec<String>,
     pub(crate) figures: Figures,
-    pub(crate) disk: DiskFigures,
+    pub(crate) disk: DiskStats,
     pub(crate) digest: u64,
     pub(crate) lines: u64,
     pub(crate) simulated: Duration,
@@ -99,7 +99,10 @@ impl World<'_> {
             }
             entropy::set_elapsed(now);
             if self.lies_from.take_if(|from| *from <= now).is_some() {
-                self.stage.disks.values().for_each(SimulatedDisk::lie);
+                self.stage
+                    .disks
+                    .values()
+                    .for_each(SimulatedDisk::ignore_syncs);
             }
             if now >= plan.heal && !healed {
                 healed = true;
@@ -413,7 +416,7 @@ impl World<'_> {
             let dark = !self.stage.disks[&node].is_on();
             if stopped || dark {
                 self.stage.disks[&node].halt();
-                let millis = self.stage.disks[&node].figures().operations;
+                let millis = self.stage.disks[&node].stats().operations;
                 let spread = RESTART.end - RESTART.start;
                 let pause = Duration::from_millis(RESTART.start + millis % spread);
                 self.take_down(node, now + pause);
@@ -477,9 +480,9 @@ impl World<'_> {
 
     fn outcome(self, trace: &Trace) -> Outcome {
         let simulated = self.sim.elapsed();
-        let mut disk = DiskFigures::default();
+        let mut disk = DiskStats::default();
         for other in self.stage.disks.values() {
-            let figures = other.figures();
+            let figures = other.stats();
             disk.operations += figures.operations;
             disk.cuts += figures.cuts;
             disk.cuts_inside += figures.cuts_inside;
