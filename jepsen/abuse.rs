@@ -1,18 +1,18 @@
-//! `chaos abuse`: what one client can do to the others.
+//! `chaos abuse`: checks that one abusive client cannot disturb the other participants.
 //!
-//! Three real nodes with a call going on; for each scenario an attacker in a process of its own
-//! with the lowest priority. Meanwhile every participant must stay in the call, media must not
-//! pause, the nodes' memory must not grow, and every acknowledged write must stay. Everything runs
-//! in one network namespace in which every address of 10.79.0.0/16 is local, so that an attacker
-//! has many of them.
+//! Three nodes serve a call while a low-priority attacker process runs each scenario. No
+//! participant may leave, media must not pause, memory must stay bounded, and no acknowledged write
+//! may be lost. All addresses of 10.79.0.0/16 are local in the run's network namespace, so the
+//! attacker has many source addresses.
 //!
-//! [`testbed`] is the cluster with its call, [`attack`] what the attackers do, [`scenario`] the
-//! list with its bounds. [`settings`], [`replay`] and [`names`] check what needs no load.
+//! [`testbed`] runs the cluster and the call, [`attack`] implements the attacks, and [`scenario`]
+//! lists them with their limits. [`settings`], [`replay`] and [`log_injection`] are checks without
+//! load.
 
 pub(crate) mod attack;
 mod call;
 mod media;
-mod names;
+mod log_injection;
 mod process;
 mod replay;
 mod report;
@@ -20,7 +20,7 @@ mod scenario;
 mod settings;
 mod stalls;
 mod testbed;
-mod vitals;
+mod resources;
 mod writer;
 
 use std::net::Ipv4Addr;
@@ -35,41 +35,41 @@ use report::{AbuseReport, Measurements};
 use scenario::Scenario;
 use testbed::Testbed;
 
-/// Seconds since 1970, which a capture's records have too.
-type Moment = f64;
+/// Seconds since the Unix epoch, as in pcap records.
+type UnixSeconds = f64;
 
 /// Options of `chaos abuse`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Seconds that each attack lasts.
+    /// Duration of each attack, in seconds.
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Only these scenarios.
+    /// Run only these scenarios.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Scenario>,
-    /// Where the report and the nodes' logs go.
+    /// Output folder for the report and the node logs.
     #[arg(long, default_value = "artifacts/abuse")]
     reports: PathBuf,
-    /// Number of the namespace; given by the process that made it.
+    /// ID of the network namespace, set by the parent process.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
 
-/// Longest pause of media without any attack; a machine with longer ones cannot judge.
+/// Maximum media gap without an attack. Longer gaps mean that the machine is too busy to test on.
 const IDLE_SILENCE_MAX_MS: f64 = 50.0;
-/// How often an idle machine is looked for.
-const BASELINES: u32 = 5;
+/// Number of attempts to measure a clean baseline.
+const BASELINE_ATTEMPTS: u32 = 5;
 
 /// Runs the scenarios, all of them by default.
 pub(crate) async fn run(options: Options) -> Result<Verdict> {
     if options.lab.is_none() {
         return lab::play_local().await;
     }
-    process::take_priority();
-    tokio::task::block_in_place(|| play(&options))
+    process::raise_priority();
+    tokio::task::block_in_place(|| run_scenarios(&options))
 }
 
-fn play(options: &Options) -> Result<Verdict> {
+fn run_scenarios(options: &Options) -> Result<Verdict> {
     std::fs::create_dir_all(&options.reports)
         .with_context(|| options.reports.display().to_string())?;
     let chosen = match &options.only[..] {
@@ -82,7 +82,7 @@ fn play(options: &Options) -> Result<Verdict> {
     for scenario in chosen {
         let ready = match testbed.take() {
             Some(ready) => ready,
-            None => match quiet_testbed()? {
+            None => match start_with_baseline()? {
                 Some((ready, idle)) => {
                     report.results.push(idle);
                     ready
@@ -90,16 +90,16 @@ fn play(options: &Options) -> Result<Verdict> {
                 None => return Ok(busy()),
             },
         };
-        let (result, ready) = conduct(ready, scenario, seconds);
+        let (result, ready) = run_scenario(ready, scenario, seconds);
         say(&result.line());
         if result.violations.is_empty() {
             testbed = Some(ready);
         } else {
-            // What is left of it is not to be blamed on the next attack.
-            ready.keep_logs(&options.reports.join(scenario.name()))?;
+            // Drop the damaged cluster, so that it cannot fail the next scenario.
+            ready.save_logs(&options.reports.join(scenario.name()))?;
         }
         report.results.push(result);
-        // After each scenario, so that an interrupted run leaves its part.
+        // Write after each scenario, so that an interrupted run leaves a partial report.
         report.write(&options.reports.join("report.json"))?;
     }
     say(&report.table());
@@ -112,10 +112,10 @@ fn busy() -> Verdict {
     ))
 }
 
-/// Starts a cluster with its call and waits for a moment in which nothing disturbs it.
-fn quiet_testbed() -> Result<Option<(Testbed, Measurements)>> {
-    let mut testbed = Testbed::set()?;
-    for _ in 0..BASELINES {
+/// Starts a testbed and measures it without an attack. Returns `None` if no baseline is clean.
+fn start_with_baseline() -> Result<Option<(Testbed, Measurements)>> {
+    let mut testbed = Testbed::start()?;
+    for _ in 0..BASELINE_ATTEMPTS {
         let idle = testbed.observe(Scenario::Idle, |_| {
             std::thread::sleep(Duration::from_secs(3))
         });
@@ -128,30 +128,28 @@ fn quiet_testbed() -> Result<Option<(Testbed, Measurements)>> {
     Ok(None)
 }
 
-/// Plays one scenario; an error of the harness itself counts as a violation, because it proves
-/// nothing.
-fn conduct(mut testbed: Testbed, scenario: Scenario, seconds: Duration) -> (Measurements, Testbed) {
+/// Runs one scenario. A harness error counts as a violation.
+fn run_scenario(mut testbed: Testbed, scenario: Scenario, seconds: Duration) -> (Measurements, Testbed) {
     let mut failure = None;
-    let mut did = Vec::new();
+    let mut summary = Vec::new();
     let mut result = testbed.observe(scenario, |testbed| {
         let done = match scenario {
             Scenario::OpenSettings => settings::check(testbed),
             Scenario::Replay => replay::check(testbed),
-            Scenario::LogLines => names::check(testbed),
-            _ => testbed.suffer(scenario, seconds),
+            Scenario::LogLines => log_injection::check(testbed),
+            _ => testbed.run_attack(scenario, seconds),
         };
         match done {
-            Ok(done) => did = done,
+            Ok(done) => summary = done,
             Err(error) => failure = Some(format!("{error:#}")),
         }
     });
-    result.did = did;
+    result.summary = summary;
     result.violations.extend(failure);
     (result, testbed)
 }
 
-/// Now.
-fn now() -> Moment {
+fn now() -> UnixSeconds {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0.0, |since| since.as_secs_f64())
@@ -163,11 +161,11 @@ fn node_address(id: u64) -> Ipv4Addr {
 }
 
 /// Address of a participant of the call.
-fn seat_address(id: u64) -> Ipv4Addr {
+fn caller_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 1, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
-/// One of the addresses from which new participants come.
+/// Source address of a participant that joins during an attack.
 fn newcomer_address(number: u32) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 2, 1 + (number % 200) as u8)
 }

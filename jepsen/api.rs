@@ -1,26 +1,26 @@
-//! LiveKit's server API as an outside tool calls it, with answers sorted by what they say of the
-//! outcome: done, surely not done, or unknown.
+//! Client for LiveKit's server API. It classifies each call as succeeded, definitely failed, or
+//! unknown.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use testkit::token;
 
-/// How long a call may take; after it the outcome is unknown.
-const CALL_MAX: Duration = Duration::from_millis(2500);
+/// Timeout for a call, after which its outcome is unknown.
+const CALL_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// What came of a call.
+/// Outcome of a server API call.
 #[derive(Clone, Debug)]
 pub(crate) enum Answer {
-    /// Done.
+    /// The call succeeded with this response.
     Done(Value),
-    /// Surely not done: refused in so many words, or nobody was there to ask. Code and text.
+    /// The call had no effect: it was rejected or never sent. Holds the error code and message.
     Refused(String, String),
-    /// Anything else.
+    /// The call may or may not have taken effect.
     Unknown(String),
 }
 
-/// Codes by which a server says that nothing was changed.
+/// Twirp error codes that guarantee that the call had no effect.
 const REFUSALS: [&str; 7] = [
     "not_found",
     "failed_precondition",
@@ -31,7 +31,7 @@ const REFUSALS: [&str; 7] = [
     "malformed",
 ];
 
-/// One node's API.
+/// Server API client for one node.
 #[derive(Clone)]
 pub(crate) struct Api {
     agent: ureq::Agent,
@@ -39,10 +39,10 @@ pub(crate) struct Api {
 }
 
 impl Api {
-    /// Of the node at this base URL. Connections are kept.
+    /// Creates a client for the node at this base URL. Connections are reused.
     pub(crate) fn new(url: &str) -> Self {
         let agent = ureq::Agent::config_builder()
-            .timeout_global(Some(CALL_MAX))
+            .timeout_global(Some(CALL_TIMEOUT))
             .http_status_as_error(false)
             .build()
             .into();

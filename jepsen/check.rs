@@ -1,7 +1,7 @@
-//! The judges: each reads what clients and the admin API saw and says what of it cannot be.
+//! The checkers, which find violations in the observations of clients and the admin API.
 //!
-//! A judge is a pure function of observations. Its tests plant each violation into a made-up history,
-//! where it must be found, beside a sound one, where nothing must be. [`crate::run`] feeds them.
+//! Each checker is a pure function, called by [`crate::run`]. Its tests use one valid synthetic
+//! history, and one for each kind of violation.
 
 pub(crate) mod convergence;
 pub(crate) mod coverage;
@@ -18,26 +18,26 @@ pub(crate) mod wgl;
 
 use serde::Serialize;
 
-/// Of one kind so many violations are told; the rest is counted.
-const TOLD_MAX: usize = 20;
+/// Maximum number of violations listed per checker. Further ones are only counted.
+const LISTED_MAX: usize = 20;
 
-/// What one judge says of a run.
+/// One checker's result for a run.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct Opinion {
-    /// Who says it.
+    /// Name of the checker.
     pub(crate) judge: &'static str,
-    /// How much was looked at, in words: "12,000 operations on 90 keys".
+    /// Summary of the checked data, such as "12,000 operations on 90 keys".
     pub(crate) looked_at: String,
-    /// What must not be, the first of each kind.
+    /// The first violations, up to `LISTED_MAX`.
     pub(crate) violations: Vec<String>,
-    /// How many there are altogether.
+    /// Total number of violations.
     pub(crate) count: usize,
-    /// Why this judge could not decide; an undecided run is not a passed one.
+    /// Reasons why the checker could not decide. An undecided run does not pass.
     pub(crate) undecided: Vec<String>,
 }
 
 impl Opinion {
-    /// Of a judge that has seen nothing wrong yet.
+    /// Creates a result without violations.
     pub(crate) fn new(judge: &'static str) -> Self {
         Self {
             judge,
@@ -48,12 +48,12 @@ impl Opinion {
     /// Adds a violation.
     pub(crate) fn violated(&mut self, what: String) {
         self.count += 1;
-        if self.violations.len() < TOLD_MAX {
+        if self.violations.len() < LISTED_MAX {
             self.violations.push(what);
         }
     }
 
-    /// Adds several.
+    /// Adds several violations.
     pub(crate) fn extend(&mut self, violations: impl IntoIterator<Item = String>) {
         for violation in violations {
             self.violated(violation);
@@ -61,7 +61,7 @@ impl Opinion {
     }
 }
 
-/// Nanoseconds as seconds with milliseconds, for messages.
+/// Formats nanoseconds as seconds with three decimals.
 pub(crate) fn seconds(ns: u64) -> String {
     format!("{:.3} s", ns as f64 / 1e9)
 }

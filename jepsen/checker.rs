@@ -1,5 +1,5 @@
-//! What must hold of a history and the final state: nothing acknowledged is lost, nothing appears
-//! that nobody asked for, operations go on within a bound after the fault.
+//! Compares a history with the final state to find lost and phantom values. Also measures the
+//! recovery time after a fault.
 
 use std::collections::BTreeSet;
 
@@ -23,17 +23,17 @@ pub(crate) fn acknowledged(history: &[Operation], f: &str) -> usize {
         .count()
 }
 
-/// Values in the final state that no operation `f` ever asked for.
+/// Returns a violation for each value in the final state that no operation `f` submitted.
 pub(crate) fn phantoms(history: &[Operation], f: &str, present: &BTreeSet<String>) -> Vec<String> {
-    let asked: BTreeSet<&str> = history
+    let invoked: BTreeSet<&str> = history
         .iter()
         .filter(|operation| operation.f == f && operation.kind == Kind::Invoke)
         .map(|operation| operation.value.as_str())
         .collect();
     present
         .iter()
-        .filter(|value| !asked.contains(value.as_str()))
-        .map(|value| format!("{value} is there, but nobody asked for it with {f}"))
+        .filter(|value| !invoked.contains(value.as_str()))
+        .map(|value| format!("{value} is present, but no {f} submitted it"))
         .collect()
 }
 
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_value_that_is_gone_is_named() {
+    fn reports_an_acknowledged_value_missing_from_the_final_state() {
         let history = [operation(0, Kind::Invoke, "a"), operation(1, Kind::Ok, "a")];
         assert_eq!(lost(&history, "join", &BTreeSet::new()).len(), 1);
         assert!(lost(&history, "join", &BTreeSet::from(["a".to_owned()])).is_empty());
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_counts_only_what_began_after_the_fault() {
+    fn recovery_time_counts_only_operations_invoked_after_the_fault() {
         let history = [
             operation(0, Kind::Invoke, "early"),
             operation(10, Kind::Ok, "early"),

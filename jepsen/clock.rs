@@ -1,10 +1,10 @@
-//! The machine's monotonic clock in milliseconds, as Python's `time.monotonic`, Node's `process.hrtime`
-//! and Chromium read it too: one time line for everything that happens on one machine.
+//! The machine's monotonic clock in milliseconds. Python's `time.monotonic`, Node's
+//! `process.hrtime` and Chromium use the same clock, so their timestamps are comparable.
 
 /// Milliseconds of CLOCK_MONOTONIC.
 pub(crate) type Ms = f64;
 
-/// Now.
+/// Returns the current monotonic time.
 #[expect(
     unsafe_code,
     reason = "the standard library's Instant cannot be compared with other processes' readings"
@@ -20,7 +20,7 @@ pub(crate) fn now_ms() -> Ms {
     time.tv_sec as f64 * 1e3 + time.tv_nsec as f64 / 1e6
 }
 
-/// Milliseconds since 1970 at a moment of the monotonic clock, to within the wall clock's steadiness.
+/// Converts a monotonic time to Unix milliseconds, assuming that the wall clock has not jumped.
 pub(crate) fn wall_ms(at: Ms) -> f64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)

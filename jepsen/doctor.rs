@@ -1,7 +1,6 @@
-//! What this machine can do to a cluster: each means is tried, not looked up.
+//! `chaos doctor`: tests which fault injection capabilities this machine has.
 //!
-//! A fault whose means is missing is not injected and not counted as passed: reports name it as not
-//! covered.
+//! A fault that needs a missing capability is skipped, and reports list it as not covered.
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
@@ -17,9 +16,9 @@ use crate::net::impairment::{Impairment, between};
 use crate::net::tun;
 use crate::shim::{Field, Shim};
 
-/// A means by which faults are injected.
+/// A system feature or tool that fault injection needs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Means {
+pub(crate) enum Capability {
     Root,
     Namespaces,
     Tun,
@@ -32,7 +31,7 @@ pub(crate) enum Means {
     Go,
 }
 
-impl Means {
+impl Capability {
     const ALL: [Self; 10] = [
         Self::Root,
         Self::Namespaces,
@@ -46,7 +45,7 @@ impl Means {
         Self::Go,
     ];
 
-    fn told(self) -> (&'static str, &'static str) {
+    fn describe(self) -> (&'static str, &'static str) {
         match self {
             Self::Root => ("root", "everything"),
             Self::Namespaces => ("network namespaces", "everything"),
@@ -60,7 +59,7 @@ impl Means {
             Self::RealTime => ("real-time priority", "exact delays on a busy machine"),
             Self::Nft => ("nftables", "the failover plan"),
             Self::Tcpdump => ("tcpdump", "the failover plan's captures"),
-            Self::Go => ("Go", "Porcupine, the independent judge"),
+            Self::Go => ("Go", "Porcupine, the independent checker"),
         }
     }
 
@@ -89,18 +88,18 @@ impl Means {
     }
 }
 
-/// What was found.
+/// Results of probing all capabilities.
 pub(crate) struct Doctor {
-    /// Why a means is missing; none if it is there.
-    found: BTreeMap<Means, Option<String>>,
+    /// The error for each capability, or `None` if it is available.
+    found: BTreeMap<Capability, Option<String>>,
 }
 
 impl Doctor {
-    /// Tries every means.
+    /// Probes every capability.
     pub(crate) fn examine() -> Self {
-        let found = Means::ALL.map(|means| {
-            let missing = examine(means).err().map(|failure| format!("{failure:#}"));
-            (means, missing)
+        let found = Capability::ALL.map(|capability| {
+            let missing = examine(capability).err().map(|failure| format!("{failure:#}"));
+            (capability, missing)
         });
         Self {
             found: found.into_iter().collect(),
@@ -109,9 +108,9 @@ impl Doctor {
 
     /// Why a fault cannot be injected here.
     pub(crate) fn missing(&self, class: Class) -> Option<String> {
-        Means::of(class).iter().find_map(|means| {
-            let why = self.found.get(means)?.as_ref()?;
-            Some(format!("{}: {why}", means.told().0))
+        Capability::of(class).iter().find_map(|capability| {
+            let why = self.found.get(capability)?.as_ref()?;
+            Some(format!("{}: {why}", capability.describe().0))
         })
     }
 
@@ -123,13 +122,13 @@ impl Doctor {
             .collect()
     }
 
-    /// The table for a person.
-    pub(crate) fn told(&self) -> String {
+    /// Formats the results as a table.
+    pub(crate) fn describe(&self) -> String {
         let mut text = String::from(
-            "means                              for                                      here\n",
+            "capability                         needed for                               available\n",
         );
-        for (means, missing) in &self.found {
-            let (name, purpose) = means.told();
+        for (capability, missing) in &self.found {
+            let (name, purpose) = capability.describe();
             let here = missing
                 .as_ref()
                 .map_or_else(|| "yes".to_owned(), |why| format!("MISSING: {why}"));
@@ -148,16 +147,16 @@ impl Doctor {
         text
     }
 
-    /// Whether nothing is missing.
-    pub(crate) fn is_content(&self) -> bool {
+    /// Returns true if all capabilities are available.
+    pub(crate) fn all_available(&self) -> bool {
         self.found.values().all(Option::is_none)
     }
 }
 
-/// A namespace for an examination; gone with its value.
-struct Room(String);
+/// A temporary network namespace, deleted on drop.
+struct TempNamespace(String);
 
-impl Room {
+impl TempNamespace {
     fn new(what: &str) -> Result<Self> {
         let name = format!("doctor{}-{what}", std::process::id());
         run("ip", &["netns", "add", &name])?;
@@ -165,7 +164,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for TempNamespace {
     fn drop(&mut self) {
         let _ = run("ip", &["netns", "delete", &self.0]);
     }
@@ -176,45 +175,45 @@ fn run(program: &str, arguments: &[&str]) -> Result<String> {
         .args(arguments)
         .output()
         .with_context(|| program.to_owned())?;
-    let told = String::from_utf8_lossy(&done.stderr);
-    ensure!(done.status.success(), "{program}: {}", told.trim());
+    let stderr = String::from_utf8_lossy(&done.stderr);
+    ensure!(done.status.success(), "{program}: {}", stderr.trim());
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
 
-fn examine(means: Means) -> Result<()> {
-    match means {
-        Means::Root => {
+fn examine(capability: Capability) -> Result<()> {
+    match capability {
+        Capability::Root => {
             let user = run("id", &["-u"])?;
             ensure!(user.trim() == "0", "this is user {}", user.trim());
             Ok(())
         }
-        Means::Namespaces => Room::new("a").map(drop),
-        Means::Tun => emulator(),
-        Means::Disks => nemesis::disk_available().map_err(anyhow::Error::msg),
-        Means::Shim => shim(),
-        Means::ControlGroups => control_group(),
-        Means::RealTime => {
+        Capability::Namespaces => TempNamespace::new("a").map(drop),
+        Capability::Tun => emulator(),
+        Capability::Disks => nemesis::disk_available().map_err(anyhow::Error::msg),
+        Capability::Shim => shim(),
+        Capability::ControlGroups => control_group(),
+        Capability::RealTime => {
             let thread = std::thread::spawn(crate::net::tun::go_first);
             let allowed = thread.join().unwrap_or(false);
             ensure!(allowed, "SCHED_FIFO is not allowed");
             Ok(())
         }
-        Means::Nft => run("nft", &["--version"]).map(drop),
-        Means::Tcpdump => run("tcpdump", &["--version"]).map(drop),
-        Means::Go => run("go", &["version"]).map(drop),
+        Capability::Nft => run("nft", &["--version"]).map(drop),
+        Capability::Tcpdump => run("tcpdump", &["--version"]).map(drop),
+        Capability::Go => run("go", &["version"]).map(drop),
     }
 }
 
-/// A packet passes between two namespaces, and none passes a cut link.
+/// Checks that the emulator forwards packets between two namespaces and drops them on a cut link.
 fn emulator() -> Result<()> {
-    let (one, other) = (Room::new("b")?, Room::new("c")?);
+    let (one, other) = (TempNamespace::new("b")?, TempNamespace::new("c")?);
     let namespaces = [
         (one.0.clone(), vec![End(1)]),
         (other.0.clone(), vec![End(2)]),
     ];
     let emulator = Emulator::start(&namespaces, 1)?;
-    let socket = |room: &Room, end: End| -> Result<UdpSocket> {
-        let socket = tun::inside(&room.0, move || UdpSocket::bind((end.address(), 9)))??;
+    let socket = |namespace: &TempNamespace, end: End| -> Result<UdpSocket> {
+        let socket = tun::inside(&namespace.0, move || UdpSocket::bind((end.address(), 9)))??;
         socket.set_read_timeout(Some(Duration::from_millis(500)))?;
         Ok(socket)
     };
@@ -235,7 +234,7 @@ fn emulator() -> Result<()> {
     Ok(())
 }
 
-/// Another process reads the wall clock that the page says.
+/// Checks that the shim can shift a child process's wall clock.
 fn shim() -> Result<()> {
     let folder = tempfile::TempDir::new()?;
     let shim = Shim::build(folder.path())?;
@@ -253,7 +252,7 @@ fn shim() -> Result<()> {
     Ok(())
 }
 
-/// A group can be made and limited.
+/// Checks that a cgroup with a CPU limit can be created.
 fn control_group() -> Result<()> {
     use nemesis::Controllers;
     let name = format!("flotilla-doctor-{}", std::process::id());
@@ -272,21 +271,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_told_and_not_covered() {
-        let mut found: BTreeMap<Means, Option<String>> =
-            Means::ALL.iter().map(|means| (*means, None)).collect();
+    fn missing_capability_marks_its_faults_as_not_covered() {
+        let mut found: BTreeMap<Capability, Option<String>> =
+            Capability::ALL.iter().map(|capability| (*capability, None)).collect();
         let doctor = Doctor {
             found: found.clone(),
         };
-        assert!(doctor.is_content() && doctor.not_covered().is_empty());
-        found.insert(Means::Disks, Some("no loop devices".to_owned()));
+        assert!(doctor.all_available() && doctor.not_covered().is_empty());
+        found.insert(Capability::Disks, Some("no loop devices".to_owned()));
         let doctor = Doctor { found };
         assert!(doctor.missing(Class::PowerAll).is_some());
         assert!(doctor.missing(Class::Kill).is_none());
         assert_eq!(doctor.not_covered().len(), 4);
         assert!(
             doctor
-                .told()
+                .describe()
                 .contains("NOT COVERED: power-one: ext4 on loop")
         );
     }

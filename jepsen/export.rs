@@ -1,4 +1,4 @@
-//! Histories for outside checkers: several files merged into one, as JSON lines or in Clojure's notation.
+//! `chaos export`: merges history files for external checkers, as JSON lines or EDN.
 
 use std::path::PathBuf;
 
@@ -14,18 +14,18 @@ pub(crate) struct Options {
     /// Histories of one run.
     #[arg(required = true)]
     histories: Vec<PathBuf>,
-    /// Clojure's notation, as Knossos and Elle read it.
+    /// Write EDN, the input format of Knossos and Elle.
     #[arg(long)]
     edn: bool,
     /// Only operations of these kinds (`f`).
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Where it goes.
+    /// Output file.
     #[arg(long)]
     to: PathBuf,
 }
 
-/// Writes the file.
+/// Merges the histories and writes the output file.
 pub(crate) fn run(options: &Options) -> Result<Verdict> {
     let read: Result<Vec<_>> = options
         .histories

@@ -1,8 +1,10 @@
-//! Plan: people on LiveKit's own SDKs talk on three nodes while nodes die, freeze, are cut off or drained.
+//! `chaos failover`: clients on LiveKit's SDKs hold a call on three nodes while nodes are killed,
+//! paused, partitioned or drained.
 //!
-//! Promise: nobody leaves, nothing is lost, media is back in a fraction of a second. The clients say what
-//! they saw ([`agents`]), [`judge`] turns that into figures, [`report`] prints them; [`mod@run`] does the
-//! rounds and [`faults`] the damage. Runs in the namespaces of a [`Lab`](crate::lab::Lab).
+//! No participant may leave, no message may be lost, and media must recover in under a second.
+//! [`agents`] collects the clients' observations, [`checker`] analyzes them, and [`report`] prints
+//! the results. [`mod@run`] runs the rounds and [`faults`] injects the faults, in the namespaces of
+//! a [`Lab`](crate::lab::Lab).
 
 pub(crate) mod agents;
 mod detection;
@@ -24,49 +26,50 @@ use faults::Fault;
 use firewall::MediaPath;
 use stage::Cast;
 
-/// Options of the plan.
+/// Options of `chaos failover`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Which faults, in this order.
+    /// Faults to inject, in order.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::ALL)]
     faults: Vec<Fault>,
-    /// How many of each.
+    /// Number of rounds per fault.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
-    /// Clients on the Python SDK; spread over the nodes, like those of the other kinds.
+    /// Number of clients on the Python SDK. Clients of each SDK are spread over the nodes.
     #[arg(long, default_value_t = 3)]
     python: usize,
-    /// Clients on rtc-node.
+    /// Number of clients on rtc-node.
     #[arg(long, default_value_t = 3)]
     node: usize,
-    /// Clients in Chromium; of every three rounds the first is on the hit node in two.
+    /// Number of clients in Chromium. The first is on the target node in two of three rounds.
     #[arg(long, default_value_t = 1)]
     chromium: usize,
-    /// To how many others each client subscribes, 0: to all; decoding is what fills a small machine.
+    /// Number of publishers that each client subscribes to, or 0 for all. Decoding can saturate a
+    /// small machine.
     #[arg(long, default_value_t = 3)]
     hears: usize,
-    /// Milliseconds between two messages of a client to all others.
+    /// Interval between a client's broadcast messages, in milliseconds.
     #[arg(long, default_value_t = 50)]
     pause: u64,
-    /// Seconds without a fault at the start, that show what the machine does by itself.
+    /// Duration of the fault-free baseline at the start, in seconds.
     #[arg(long, default_value_t = 10.0)]
     quiet: f64,
     /// Report violations, but do not fail.
     #[arg(long)]
     report_only: bool,
-    /// Where the report goes as JSON.
+    /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/failover.json")]
     json: PathBuf,
-    /// Each node has an address for media that moves to another node when it dies.
+    /// Give each node a floating IP for media.
     #[arg(long)]
     floating: bool,
-    /// The only path that a firewall leaves to the clients.
+    /// Restrict the clients to this media path with a firewall.
     #[arg(long, value_enum)]
     path: Option<MediaPath>,
-    /// Do not capture packets, and so prove nothing from the wire.
+    /// Skip the packet capture and its checks.
     #[arg(long)]
     no_capture: bool,
-    /// Number of the namespaces; given by the process that made them.
+    /// ID of the network namespaces, set by the parent process.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -83,7 +86,7 @@ impl Options {
     }
 }
 
-/// Runs the plan: makes namespaces and starts itself in them, or does the rounds.
+/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the rounds.
 pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
     match options.lab {
         Some(lab) => run::run(options, Names(lab), out).await,

@@ -1,9 +1,11 @@
-//! The load balancer in front of the nodes, as deployments have one: a TCP splice with health checks.
+//! A TCP load balancer with health checks, as deployments have in front of the nodes.
 //!
-//! Every client has a port of its own, which leads to the node the client is wanted on, or to the next
-//! living one; while none lives, a connection waits for one. Health is `GET /` every 100 ms within
-//! 300 ms. A node that answers anything but 200 gets no new connections and keeps those it has;
-//! connections through one that does not answer are reset. Reads the first line of each connection, to tell a resume from a join.
+//! Each client has its own port, which leads to its preferred node or the next healthy one.
+//! Connections wait while no node is healthy. The request line shows whether a client joins or
+//! resumes.
+//!
+//! The health check is `GET /` every 100 ms, with a 300 ms timeout. After a status other than 200,
+//! a node gets no new connections. If a node does not respond, its connections are also reset.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,23 +25,23 @@ use tokio::task::JoinSet;
 use crate::clock::{Ms, now_ms};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-const CHECK_MAX: Duration = Duration::from_millis(300);
-/// The same while no node is meant to fall silent: see [`Fronts::expect_silence`].
-const CHECK_MAX_PATIENT: Duration = Duration::from_secs(2);
-const CONNECT_MAX: Duration = Duration::from_millis(300);
-/// How long a connection waits while no node lives; Python's and Node's SDKs wait five seconds.
-const QUEUE_MAX: Duration = Duration::from_secs(4);
-/// A request line longer than this is passed on unread.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(300);
+/// Health check timeout while no node is expected to hang. See [`Fronts::expect_silence`].
+const CHECK_TIMEOUT_RELAXED: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time that a connection waits for a healthy node. The Python and Node SDKs time out after 5 s.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum number of bytes read to find the request line.
 const HEAD_MAX: usize = 32 * 1024;
 
-/// What a client asked a node for on a new connection.
+/// The kind of request on a new connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ask {
     /// A new session.
     Join,
-    /// Its session back.
+    /// Resumption of an existing session.
     Resume,
-    /// Something else over HTTP.
+    /// Any other HTTP request.
     Other,
 }
 
@@ -52,16 +54,16 @@ pub(crate) struct Knock {
     pub(crate) ask: Ask,
 }
 
-/// A change of health as the front sees it.
+/// A change in a node's health check result.
 #[derive(Clone, Debug)]
-pub(crate) struct Mark {
+pub(crate) struct HealthChange {
     pub(crate) at: Ms,
     pub(crate) node: u64,
     pub(crate) up: bool,
 }
 
-/// The fronts of all clients. The locks have many owners since connections come in parallel; they are
-/// held for a push or a copy.
+/// The load balancer, with one listener per client. Connection tasks share its state and lock it
+/// only briefly.
 pub(crate) struct Fronts {
     shared: Arc<Shared>,
     ports: Vec<u16>,
@@ -70,41 +72,41 @@ pub(crate) struct Fronts {
 
 struct Shared {
     nodes: Vec<SocketAddr>,
-    /// Who gets new connections.
+    /// Whether each node is healthy and gets new connections.
     up: watch::Sender<Vec<bool>>,
-    /// Who answers at all.
-    lives: watch::Sender<Vec<bool>>,
-    /// Without power nothing is carried and nobody is answered.
+    /// Whether each node responds to health checks, with any status.
+    responsive: watch::Sender<Vec<bool>>,
+    /// Whether the load balancer has power. Without it, no connection is accepted or forwarded.
     power: watch::Sender<bool>,
     expects_silence: AtomicBool,
     is_refusing: AtomicBool,
-    strays: Notify,
-    wanted: Mutex<Vec<u64>>,
+    rebalance: Notify,
+    preferred: Mutex<Vec<u64>>,
     knocks: Mutex<Vec<Knock>>,
-    marks: Mutex<Vec<Mark>>,
+    health_changes: Mutex<Vec<HealthChange>>,
 }
 
 impl Fronts {
-    /// Listens for one client after the other at `address`; `wanted` names each client's node.
+    /// Opens one listener per client on `address`. `preferred` holds each client's node.
     pub(crate) async fn open(
         address: IpAddr,
         nodes: Vec<SocketAddr>,
-        wanted: Vec<u64>,
+        preferred: Vec<u64>,
     ) -> Result<Self> {
         let (up, _) = watch::channel(vec![true; nodes.len()]);
-        let (lives, _) = watch::channel(vec![true; nodes.len()]);
-        let clients = wanted.len();
+        let (responsive, _) = watch::channel(vec![true; nodes.len()]);
+        let clients = preferred.len();
         let shared = Arc::new(Shared {
             nodes,
-            lives,
+            responsive,
             up,
             power: watch::Sender::new(true),
             expects_silence: AtomicBool::new(true),
             is_refusing: AtomicBool::new(false),
-            strays: Notify::new(),
-            wanted: Mutex::new(wanted),
+            rebalance: Notify::new(),
+            preferred: Mutex::new(preferred),
             knocks: Mutex::default(),
-            marks: Mutex::default(),
+            health_changes: Mutex::default(),
         });
         let mut tasks = JoinSet::new();
         for index in 0..shared.nodes.len() {
@@ -123,39 +125,39 @@ impl Fronts {
         })
     }
 
-    /// Where a client connects.
+    /// Returns the listen port for a client.
     pub(crate) fn port(&self, client: usize) -> u16 {
         self.ports[client]
     }
 
-    /// Says which node a client's next connection should go to.
+    /// Sets the preferred node for a client's next connection.
     pub(crate) fn want(&self, client: usize, node: u64) {
-        self.shared.wanted.lock().expect("no holder panics")[client] = node;
+        self.shared.preferred.lock().expect("no holder panics")[client] = node;
     }
 
-    /// Takes the front's own power away, or gives it back: then it knows none of its connections.
+    /// Simulates a power loss or its end. Existing connections are reset when the power returns.
     pub(crate) fn set_power(&self, on: bool) {
         self.shared.power.send_replace(on);
     }
 
-    /// Says whether a node is meant to fall silent. If none is, a late answer comes from a busy
-    /// machine. Resetting connections for it would add a second fault to the one that is measured.
+    /// Sets whether a node is expected to hang. If not, health checks use a longer timeout, so that
+    /// a busy machine causes no connection resets.
     pub(crate) fn expect_silence(&self, expected: bool) {
         self.shared
             .expects_silence
             .store(expected, Ordering::Relaxed);
     }
 
-    /// Resets new connections, as a name does that still leads to a dead region.
+    /// Sets whether new connections are reset, as when DNS still points to a dead region.
     pub(crate) fn set_refusing(&self, is_refusing: bool) {
         self.shared
             .is_refusing
             .store(is_refusing, Ordering::Relaxed);
     }
 
-    /// Resets the connections that do not lead to their client's wanted node.
+    /// Resets the connections that do not lead to their client's preferred node.
     pub(crate) fn reset_strays(&self) {
-        self.shared.strays.notify_waiters();
+        self.shared.rebalance.notify_waiters();
     }
 
     /// Whether a node passes its health check.
@@ -163,7 +165,7 @@ impl Fronts {
         self.shared.up.borrow()[index_of(node)]
     }
 
-    /// Connections opened since.
+    /// Returns the connections opened since `at`.
     pub(crate) fn knocks_since(&self, at: Ms) -> Vec<Knock> {
         let knocks = self.shared.knocks.lock().expect("no holder panics");
         knocks
@@ -173,13 +175,13 @@ impl Fronts {
             .collect()
     }
 
-    /// When a node was first marked down since.
+    /// Returns the first time since `at` that `node` was marked down.
     pub(crate) fn marked_down_since(&self, node: u64, at: Ms) -> Option<Ms> {
-        let marks = self.shared.marks.lock().expect("no holder panics");
-        marks
+        let health_changes = self.shared.health_changes.lock().expect("no holder panics");
+        health_changes
             .iter()
-            .find(|mark| mark.node == node && !mark.up && mark.at >= at)
-            .map(|mark| mark.at)
+            .find(|change| change.node == node && !change.up && change.at >= at)
+            .map(|change| change.at)
     }
 }
 
@@ -188,24 +190,24 @@ fn index_of(node: u64) -> usize {
 }
 
 async fn check(shared: Arc<Shared>, index: usize) {
-    // More nodes are asked more rarely: the checks share the machine with what is measured.
+    // Check larger clusters less often, because the checks compete with the nodes for CPU.
     let mut tick = tokio::time::interval(CHECK_INTERVAL * (shared.nodes.len() as u32 / 3).max(1));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
         let limit = if shared.expects_silence.load(Ordering::Relaxed) {
-            CHECK_MAX
+            CHECK_TIMEOUT
         } else {
-            CHECK_MAX_PATIENT
+            CHECK_TIMEOUT_RELAXED
         };
-        let answer = tokio::time::timeout(limit, is_healthy(shared.nodes[index])).await;
-        let (lives, healthy) = match answer {
+        let response = tokio::time::timeout(limit, is_healthy(shared.nodes[index])).await;
+        let (responsive, healthy) = match response {
             Ok(Ok(healthy)) => (true, healthy),
             Ok(Err(_)) | Err(_) => (false, false),
         };
-        shared.lives.send_if_modified(|all| {
-            let before = std::mem::replace(&mut all[index], lives);
-            before != lives
+        shared.responsive.send_if_modified(|all| {
+            let before = std::mem::replace(&mut all[index], responsive);
+            before != responsive
         });
         let changed = shared.up.send_if_modified(|up| {
             let changed = up[index] != healthy;
@@ -213,12 +215,12 @@ async fn check(shared: Arc<Shared>, index: usize) {
             changed
         });
         if changed {
-            let mark = Mark {
+            let change = HealthChange {
                 at: now_ms(),
                 node: index as u64 + 1,
                 up: healthy,
             };
-            shared.marks.lock().expect("no holder panics").push(mark);
+            shared.health_changes.lock().expect("no holder panics").push(change);
         }
     }
 }
@@ -226,9 +228,9 @@ async fn check(shared: Arc<Shared>, index: usize) {
 async fn is_healthy(address: SocketAddr) -> Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
-    let mut answer = [0; 12];
-    stream.read_exact(&mut answer).await?;
-    Ok(answer.ends_with(b" 200"))
+    let mut response = [0; 12];
+    stream.read_exact(&mut response).await?;
+    Ok(response.ends_with(b" 200"))
 }
 
 async fn accept(shared: Arc<Shared>, listener: TcpListener, client: usize) {
@@ -247,7 +249,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, client: usize) {
     }
 }
 
-/// Carries one connection until an end closes or its node is marked down.
+/// Proxies one connection until either side closes or the node stops responding.
 async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) {
     let _ = client_side.set_nodelay(true);
     let Ok(head) = read_head(&mut client_side).await else {
@@ -256,7 +258,7 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
     if shared.is_refusing.load(Ordering::Relaxed) {
         return reset(&client_side);
     }
-    let found = tokio::time::timeout(QUEUE_MAX, connect(&shared, client)).await;
+    let found = tokio::time::timeout(QUEUE_TIMEOUT, connect(&shared, client)).await;
     let Ok((node, mut node_side)) = found else {
         reset(&client_side);
         return;
@@ -269,28 +271,28 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
         ask: classify(&head),
     };
     shared.knocks.lock().expect("no holder panics").push(knock);
-    let (mut lives, mut power) = (shared.lives.subscribe(), shared.power.subscribe());
+    let (mut responsive, mut power) = (shared.responsive.subscribe(), shared.power.subscribe());
     let carried = async {
         node_side.write_all(&head).await?;
         tokio::io::copy_bidirectional(&mut client_side, &mut node_side).await
     };
-    let is_stray = shared.wanted.lock().expect("no holder panics")[client] != node;
+    let is_fallback = shared.preferred.lock().expect("no holder panics")[client] != node;
     let ended = tokio::select! {
         biased;
         _ = power.wait_for(|on| !*on) => false,
-        () = shared.strays.notified(), if is_stray => false,
+        () = shared.rebalance.notified(), if is_fallback => false,
         ended = carried => ended.is_ok(),
-        _ = lives.wait_for(|lives| !lives[index_of(node)]) => false,
+        _ = responsive.wait_for(|responsive| !responsive[index_of(node)]) => false,
     };
     if !ended {
-        // The end is not heard of before there is power to tell it.
+        // A load balancer without power cannot send a reset.
         let _ = power.wait_for(|on| *on).await;
         reset(&client_side);
         reset(&node_side);
     }
 }
 
-/// Makes the coming close a reset.
+/// Makes closing the stream send a TCP RST.
 fn reset(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
@@ -305,7 +307,8 @@ async fn read_head(stream: &mut TcpStream) -> Result<Vec<u8>> {
     Ok(head)
 }
 
-/// The wanted node if it lives, else the next one after it. Without one it never ends.
+/// Connects to the client's preferred node or the next healthy one. Waits indefinitely for a
+/// healthy node.
 async fn connect(shared: &Shared, client: usize) -> (u64, TcpStream) {
     let mut up = shared.up.subscribe();
     loop {
@@ -319,22 +322,22 @@ async fn connect(shared: &Shared, client: usize) -> (u64, TcpStream) {
 }
 
 async fn attempt(shared: &Shared, client: usize) -> Option<(u64, TcpStream)> {
-    let wanted = shared.wanted.lock().expect("no holder panics")[client];
+    let preferred = shared.preferred.lock().expect("no holder panics")[client];
     let count = shared.nodes.len();
     for step in 0..count {
-        let index = (index_of(wanted) + step) % count;
+        let index = (index_of(preferred) + step) % count;
         if !shared.up.borrow()[index] {
             continue;
         }
         let attempt = TcpStream::connect(shared.nodes[index]);
-        if let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_MAX, attempt).await {
+        if let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
             return Some((index as u64 + 1, stream));
         }
     }
     None
 }
 
-/// What the request line asks for: v0 says so in the query, v1 in its join request.
+/// Classifies a request line. Protocol v0 marks a resume in the query, and v1 in the join request.
 fn classify(head: &[u8]) -> Ask {
     let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
@@ -350,11 +353,11 @@ fn classify(head: &[u8]) -> Ask {
         })
     };
     let resumes = value("reconnect").is_some_and(|value| value == "1" || value == "true")
-        || value("join_request").is_some_and(|text| wants_back(text).unwrap_or(false));
+        || value("join_request").is_some_and(|text| is_reconnect(text).unwrap_or(false));
     if resumes { Ask::Resume } else { Ask::Join }
 }
 
-fn wants_back(text: &str) -> Result<bool> {
+fn is_reconnect(text: &str) -> Result<bool> {
     use base64::alphabet::URL_SAFE;
     use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
     let text = text.replace("%3D", "=").replace("%3d", "=");
@@ -394,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resume_is_told_from_a_join() {
+    fn classify_distinguishes_resume_from_join() {
         let line = |target: String| classify(format!("GET {target} HTTP/1.1\r\n").as_bytes());
         assert_eq!(line("/rtc?reconnect=1&sid=x".into()), Ask::Resume);
         assert_eq!(line("/rtc?auto_subscribe=1".into()), Ask::Join);
@@ -406,7 +409,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_goes_to_the_next_node_when_its_own_is_gone() -> Result<()> {
+    async fn client_is_routed_to_the_next_node_when_its_node_fails() -> Result<()> {
         let node =
             async |name: &'static [u8]| -> Result<(SocketAddr, tokio::task::JoinHandle<()>)> {
                 let listener = TcpListener::bind("127.0.0.1:0").await?;

@@ -1,9 +1,8 @@
-//! What happened, operation by operation: JSON lines in Jepsen's shape (`process`, `type`, `f`, `key`,
-//! `value`, `time`, `index`), so that outside checkers can read it; [`edn`] writes the same for those in
-//! Clojure.
+//! The operation history, as JSON lines with Jepsen's fields (`process`, `type`, `f`, `key`,
+//! `value`, `time`, `index`). [`edn`] converts it for Clojure checkers.
 //!
-//! An operation whose outcome is not known (a timeout, a broken connection) is `info`, never `fail`, and
-//! its process does nothing more: whoever goes on takes a new name.
+//! An operation with an unknown outcome, such as a timeout, is `info` and never `fail`. Its worker
+//! then continues under a new process name.
 
 pub(crate) mod edn;
 
@@ -17,35 +16,35 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// How an operation stands.
+/// The type of a history entry, as in Jepsen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Kind {
-    /// Begun.
+    /// The operation started.
     Invoke,
-    /// Acknowledged.
+    /// The operation was acknowledged.
     Ok,
-    /// Surely not done.
+    /// The operation definitely had no effect.
     Fail,
-    /// Outcome unknown, or the nemesis speaking.
+    /// The outcome is unknown, or the entry is a nemesis event.
     Info,
 }
 
-/// One line.
+/// One history entry: an invocation or a completion.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Operation {
     pub(crate) index: u64,
-    /// Nanoseconds since the history began, one monotonic clock.
+    /// Monotonic nanoseconds since the history began.
     pub(crate) time: u64,
     pub(crate) process: String,
     #[serde(rename = "type")]
     pub(crate) kind: Kind,
     pub(crate) f: Cow<'static, str>,
-    /// What it is done to, where histories are checked key by key.
+    /// The key operated on, for histories that are checked per key.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) key: String,
     pub(crate) value: String,
-    /// Version of the key that the answer spoke of.
+    /// The key's version in the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) version: Option<u64>,
     pub(crate) node: u64,
@@ -53,7 +52,7 @@ pub(crate) struct Operation {
     pub(crate) error: Option<String>,
 }
 
-/// What an operation is, from its beginning to its end.
+/// The fields shared by an operation's invocation and completion.
 #[derive(Clone, Debug)]
 pub(crate) struct Action {
     pub(crate) process: String,
@@ -63,8 +62,7 @@ pub(crate) struct Action {
     pub(crate) node: u64,
 }
 
-/// Recorder shared by all processes of a run. The lock has many owners because operations of all
-/// clients must get one order; it is held for a push only.
+/// Records the operations of all workers of a run. A shared lock gives them a total order.
 #[derive(Clone)]
 pub(crate) struct History {
     start: Instant,
@@ -79,7 +77,7 @@ impl History {
         }
     }
 
-    /// Appends one line of an operation without key and version.
+    /// Appends an entry without key and version.
     pub(crate) fn record(
         &self,
         process: &str,
@@ -99,12 +97,12 @@ impl History {
         self.add(&action, kind, None, error);
     }
 
-    /// Appends the beginning of an operation.
+    /// Appends an invocation.
     pub(crate) fn invoke(&self, action: &Action) {
         self.add(action, Kind::Invoke, None, None);
     }
 
-    /// Appends one line.
+    /// Appends an entry with the current time.
     pub(crate) fn add(
         &self,
         action: &Action,
@@ -129,28 +127,28 @@ impl History {
         });
     }
 
-    /// Nanoseconds since it began.
+    /// Returns the nanoseconds since the history began.
     pub(crate) fn now(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// How many lines stand in it.
+    /// Returns the number of entries.
     pub(crate) fn len(&self) -> usize {
         self.operations.lock().expect("no holder panics").len()
     }
 
-    /// What was appended after the first `from` lines.
+    /// Returns the entries from index `from` on.
     pub(crate) fn since(&self, from: usize) -> Vec<Operation> {
         let operations = self.operations.lock().expect("no holder panics");
         operations.get(from..).unwrap_or_default().to_vec()
     }
 
-    /// A copy of what stands in it.
+    /// Returns a copy of all entries.
     pub(crate) fn operations(&self) -> Vec<Operation> {
         self.operations.lock().expect("no holder panics").clone()
     }
 
-    /// Writes it as JSON lines.
+    /// Writes the history as JSON lines.
     pub(crate) fn write(&self, path: &Path) -> Result<()> {
         write(path, &self.operations())
     }
@@ -169,10 +167,10 @@ pub(crate) fn write(path: &Path, operations: &[Operation]) -> Result<()> {
     Ok(out.flush()?)
 }
 
-/// Reads JSON lines.
+/// Reads a history from JSON lines.
 ///
 /// # Errors
-/// The line that is none.
+/// Fails if the file cannot be read or a line is invalid.
 pub(crate) fn read(path: &Path) -> Result<Vec<Operation>> {
     let file = File::open(path).with_context(|| path.display().to_string())?;
     let mut operations = Vec::new();
@@ -184,8 +182,8 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Operation>> {
     Ok(operations)
 }
 
-/// One history of several that share a clock, in the order of time and with new indices; lines of one
-/// time stay in the order of their files.
+/// Merges histories that share a clock, sorts them by time and renumbers them. Entries with equal
+/// times keep their input order.
 pub(crate) fn merge(histories: Vec<Vec<Operation>>) -> Vec<Operation> {
     let mut all: Vec<Operation> = histories.into_iter().flatten().collect();
     all.sort_by_key(|operation| operation.time);
@@ -195,21 +193,21 @@ pub(crate) fn merge(histories: Vec<Vec<Operation>>) -> Vec<Operation> {
     all
 }
 
-/// A whole operation: beginning and end of one process's line pair.
+/// An invocation paired with its completion.
 #[derive(Clone, Debug)]
 pub(crate) struct Span<'a> {
     pub(crate) invoke: &'a Operation,
-    /// None: it had no end when the history ended, which is an unknown outcome.
+    /// The completion. `None` if the history ended first, so that the outcome is unknown.
     pub(crate) end: Option<&'a Operation>,
 }
 
 impl Span<'_> {
-    /// How it ended.
+    /// Returns the operation's outcome.
     pub(crate) fn kind(&self) -> Kind {
         self.end.map_or(Kind::Info, |end| end.kind)
     }
 
-    /// When it returned; never for an unknown outcome.
+    /// Returns the completion time, or `u64::MAX` for an unknown outcome.
     pub(crate) fn returned(&self) -> u64 {
         match self.end {
             Some(end) if end.kind != Kind::Info => end.time,
@@ -218,7 +216,7 @@ impl Span<'_> {
     }
 }
 
-/// Pairs beginnings with ends, process by process. The nemesis has no pairs.
+/// Pairs each invocation with its process's next completion. Skips nemesis events.
 pub(crate) fn spans(operations: &[Operation]) -> Vec<Span<'_>> {
     let mut open: std::collections::HashMap<&str, usize> = std::collections::HashMap::new();
     let mut spans: Vec<Span<'_>> = Vec::new();
@@ -258,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() -> Result<()> {
+    fn history_round_trips_through_json_lines() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let file = folder.path().join("history.jsonl");
         let history = recorded();
@@ -270,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_never_returns() {
+    fn indeterminate_operation_has_no_completion_time() {
         let operations = recorded().operations();
         let spans = spans(&operations);
         assert_eq!(spans.len(), 2);
@@ -279,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_keeps_the_order_of_time() {
+    fn merge_sorts_operations_by_time() {
         let operations = recorded().operations();
         let (one, other) = operations.split_at(2);
         let merged = merge(vec![other.to_vec(), one.to_vec()]);

@@ -1,7 +1,8 @@
-//! Plan: SIGKILL of the Raft leader while people join, publish and rooms are written on the others.
+//! `chaos kill-leader`: kills the Raft leader while clients join, publish and create rooms on the
+//! followers.
 //!
-//! Promise: nothing acknowledged is lost, joins go on within two seconds, media between the other nodes
-//! does not stop, all nodes end up with one state.
+//! No acknowledged operation may be lost, and joins must succeed again within 2 s. Media between
+//! the followers must not stop, and all nodes must converge.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,12 +18,12 @@ use crate::probe::{Probe, Stillness};
 use crate::workload::{Survey, Worker};
 use crate::{Verdict, checker, say};
 
-/// The bound on the first join that begins after the kill.
+/// Maximum time from the kill until a new join succeeds.
 const RECOVERY_MAX: Duration = Duration::from_secs(2);
-/// The bound on media between the nodes that stay.
+/// Maximum media gap between the surviving nodes.
 const SILENCE_MAX: Duration = Duration::from_millis(50);
 
-/// Runs the plan; a round leaves the cluster whole again for the next.
+/// Runs the rounds, restarting the killed node after each.
 pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
     let mut cluster = Cluster::start(3)?;
     let mut violations = Vec::new();
@@ -30,7 +31,7 @@ pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
     let mut silences = Vec::new();
     for round in 0..rounds {
         let history = History::new();
-        let outcome = one(&mut cluster, round, &history).await;
+        let outcome = run_round(&mut cluster, round, &history).await;
         if let Some(out) = out {
             std::fs::create_dir_all(out)?;
             history.write(&out.join(format!("kill-leader-{round}.jsonl")))?;
@@ -47,8 +48,8 @@ pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
         recoveries.push(recovery);
         silences.push(media.silence);
     }
-    tell("joins go on after", recoveries);
-    tell("longest silence of media between the others", silences);
+    print_percentiles("joins recover after", recoveries);
+    print_percentiles("longest media gap between the followers", silences);
     cluster.stop()?;
     Ok(if violations.is_empty() {
         Verdict::Holds
@@ -57,7 +58,7 @@ pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
     })
 }
 
-fn tell(what: &str, mut times: Vec<Duration>) {
+fn print_percentiles(what: &str, mut times: Vec<Duration>) {
     times.sort();
     if let (Some(median), Some(max)) = (times.get(times.len() / 2), times.last()) {
         say(&format!(
@@ -76,7 +77,7 @@ enum Round {
     Vacuous(String),
 }
 
-async fn one(cluster: &mut Cluster, round: u32, history: &History) -> Result<Round> {
+async fn run_round(cluster: &mut Cluster, round: u32, history: &History) -> Result<Round> {
     let leader = cluster.leader()?;
     let room = format!("kill-{round}");
     let others: Vec<String> = (1..=3)
@@ -134,7 +135,7 @@ async fn one(cluster: &mut Cluster, round: u32, history: &History) -> Result<Rou
     let [joins, publishes, writes] =
         ["join", "publish", "write"].map(|f| checker::acknowledged(&operations, f));
     let mut violations = found.check(&operations);
-    violations.extend(judge_media(&media));
+    violations.extend(check_media(&media));
     let recovery = checker::recovery_ns(&operations, "join", fault).map(Duration::from_nanos);
     for client in clients {
         client.leave().await;
@@ -161,10 +162,10 @@ async fn one(cluster: &mut Cluster, round: u32, history: &History) -> Result<Rou
         });
     };
     if recovery > RECOVERY_MAX {
-        violations.push(format!("joins went on only after {recovery:?}"));
+        violations.push(format!("joins recovered only after {recovery:?}"));
     }
     say(&format!(
-        "round {round}: leader {leader} killed, joins go on after {recovery:?}, media between the others silent for \
+        "round {round}: leader {leader} killed, joins recover after {recovery:?}, media between the followers silent for \
          {:?} at most (gap {:?}, {} breaks in {} packets); {joins} joins, {publishes} publishes, \
          {writes} writes acknowledged, {} violations",
         media.silence,
@@ -180,27 +181,27 @@ async fn one(cluster: &mut Cluster, round: u32, history: &History) -> Result<Rou
     })
 }
 
-fn judge_media(media: &Stillness) -> Vec<String> {
+fn check_media(media: &Stillness) -> Vec<String> {
     let mut violations = Vec::new();
     if media.silence >= SILENCE_MAX {
         violations.push(format!(
-            "media between the others stopped for {:?}",
+            "media between the followers stopped for {:?}",
             media.silence
         ));
     }
     if media.breaks > 0 {
         violations.push(format!(
-            "{} breaks in the sequence of media between the others",
+            "{} breaks in the sequence of media between the followers",
             media.breaks
         ));
     }
     if media.packets == 0 {
-        violations.push("no media between the others after the kill".to_owned());
+        violations.push("no media between the followers after the kill".to_owned());
     }
     violations
 }
 
-/// All nodes reach one applied index with one state hash.
+/// Waits until all nodes have the same applied index and state hash.
 fn converges(cluster: &Cluster) -> Result<()> {
     wait(Duration::from_secs(20), "all nodes have one state", || {
         let mut seen = BTreeSet::new();

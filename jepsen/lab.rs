@@ -1,9 +1,8 @@
-//! Namespaces for a run: one for each node, one for each client, one with the bridge between them.
+//! Network namespaces for a run: one per node, one per client, and one for the bridge between them.
 //!
-//! The outer `chaos` process makes them and starts itself again in the bridge's namespace; what it made
-//! goes away with its value. Faults are an nft table on the bridge: a change of topology is one atomic
-//! load, nothing is installed at the nodes, and a packet that is cut off just never arrives. Nothing has
-//! a way out of the namespaces. Needs root.
+//! The parent `chaos` process creates them, re-executes itself in the bridge's namespace, and
+//! deletes them on drop. Partitions are atomic nftables updates on the bridge, which drop packets
+//! silently. No route leaves the namespaces. Requires root.
 
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
@@ -14,37 +13,37 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Verdict;
 
-/// Nodes of the cluster.
+/// Number of nodes in the cluster.
 pub(crate) const NODES: u64 = 3;
 
-/// Steps of niceness by which the nodes go before the SDK clients and other processes.
+/// Niceness steps by which nodes are prioritized over SDK clients and other processes.
 pub(crate) const AHEAD: i8 = 5;
 
-/// The names of a lab's namespaces; made of a number so that both processes know them.
+/// Namespace names, derived from an ID that the parent and child processes share.
 #[derive(Clone, Copy)]
 pub(crate) struct Names(pub(crate) u32);
 
 impl Names {
-    /// Where the bridge is, and the process that judges.
+    /// Returns the namespace of the bridge and the harness process.
     pub(crate) fn switch(self) -> String {
         format!("fo{}-sw", self.0)
     }
 
-    /// A node's.
+    /// Returns a node's namespace.
     pub(crate) fn node(self, id: u64) -> String {
         format!("fo{}-n{id}", self.0)
     }
 
-    /// A client's.
+    /// Returns a client's namespace.
     pub(crate) fn client(self, index: usize) -> String {
         format!("fo{}-c{index}", self.0)
     }
 }
 
-/// Address of the judging process, where the fronts listen.
+/// Address of the harness process, where the load balancer listens.
 pub(crate) const SWITCH_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 254);
 
-/// Joins with the test client, from the judging process.
+/// Connects a test client from the harness process.
 pub(crate) async fn connect(url: &str, token: String) -> Result<Client> {
     Client::connect(Options {
         bind: format!("{SWITCH_ADDRESS}:0"),
@@ -58,7 +57,7 @@ pub(crate) fn node_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
-/// Address for media that moves from one node to another.
+/// Returns a node's floating IP.
 pub(crate) fn floating_address(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, 200 + u8::try_from(id).unwrap_or(50))
 }
@@ -68,17 +67,17 @@ pub(crate) fn client_address(index: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 79, 0, 101 + u8::try_from(index).unwrap_or(100))
 }
 
-/// Namespaces that end with the value, together with every process in them.
+/// A set of network namespaces. Dropping it kills their processes and deletes them.
 pub(crate) struct Lab {
     pub(crate) names: Names,
     namespaces: Vec<String>,
 }
 
 impl Lab {
-    /// Makes the bridge, the nodes' and the clients' namespaces.
+    /// Creates the bridge and the namespaces of the nodes and clients.
     ///
     /// # Errors
-    /// The command that failed; without root it is the first.
+    /// Fails if an `ip` or `nft` command fails, for example without root.
     pub(crate) fn new(clients: usize) -> Result<Self> {
         let names = Names(std::process::id());
         let mut lab = Self {
@@ -125,11 +124,11 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Makes the namespaces of so many nodes and of the judge, with nothing between them: an emulator
-    /// will be.
+    /// Creates unconnected namespaces for the nodes and the harness. The emulator connects them
+    /// later.
     ///
     /// # Errors
-    /// The command that failed; without root it is the first.
+    /// Fails if an `ip` command fails, for example without root.
     pub(crate) fn bare(nodes: u64) -> Result<Self> {
         let names = Names(std::process::id());
         let mut lab = Self {
@@ -170,54 +169,54 @@ impl Lab {
             "eth0",
         ])?;
         ip(&["-n", name, "link", "set", "eth0", "up"])?;
-        // Browsers look for the address of a default route; it leads to the bridge and ends there.
+        // Browsers pick their address from the default route. This one ends at the bridge.
         ip(&["-n", name, "route", "add", "default", "dev", "eth0"])
     }
 }
 
-/// Makes a lab and runs this program again, with the same arguments and `--lab`, in the bridge's namespace.
+/// Creates bridged namespaces and re-executes this program with `--lab` in the bridge's namespace.
 pub(crate) async fn play_in(clients: usize) -> Result<Verdict> {
-    Lab::new(clients)?.play(-AHEAD, &[], &[]).await
+    Lab::new(clients)?.reexec(-AHEAD, &[], &[]).await
 }
 
-/// The same with namespaces that nothing joins, and below whatever else runs on the machine.
-pub(crate) async fn play_bare(nodes: u64, more: &[String]) -> Result<Verdict> {
-    play_bare_with(nodes, more, &[]).await
+/// Creates unconnected namespaces and re-executes this program in them at a low priority.
+pub(crate) async fn play_bare(nodes: u64, extra_args: &[String]) -> Result<Verdict> {
+    play_bare_with(nodes, extra_args, &[]).await
 }
 
-/// The same with something in the environment of everything that runs in there.
+/// Like [`play_bare`], with additional environment variables.
 pub(crate) async fn play_bare_with(
     nodes: u64,
-    more: &[String],
+    extra_args: &[String],
     environment: &[(&str, String)],
 ) -> Result<Verdict> {
-    Lab::bare(nodes)?.play(10, more, environment).await
+    Lab::bare(nodes)?.reexec(10, extra_args, environment).await
 }
 
-/// As [`play_in`], with namespaces for nodes and clients that an emulator will join.
+/// Like [`play_in`], but leaves the node and client namespaces for the emulator to connect.
 pub(crate) async fn play_apart(nodes: u64, clients: usize) -> Result<Verdict> {
     let mut lab = Lab::bare(nodes)?;
     for index in 0..clients {
         lab.add(&lab.names.client(index))?;
     }
-    lab.play(-AHEAD, &[], &[]).await
+    lab.reexec(-AHEAD, &[], &[]).await
 }
 
-/// The same in one namespace, in which every address of 10.79.0.0/16 is local: many clients on one machine.
+/// Re-executes this program in one namespace in which all addresses of 10.79.0.0/16 are local.
 pub(crate) async fn play_local() -> Result<Verdict> {
     let lab = Lab::bare(0)?;
     let switch = lab.names.switch();
     let net = "10.79.0.0/16";
     ip(&["-n", &switch, "route", "add", "local", net, "dev", "lo"])?;
     split_batches(&switch, "lo")?;
-    lab.play(-15, &[], &[]).await
+    lab.reexec(-15, &[], &[]).await
 }
 
 impl Lab {
-    async fn play(
+    async fn reexec(
         self,
         niceness: i8,
-        more: &[String],
+        extra_args: &[String],
         environment: &[(&str, String)],
     ) -> Result<Verdict> {
         let mut child = tokio::process::Command::new("nice")
@@ -226,13 +225,13 @@ impl Lab {
             .arg(std::env::current_exe().context("where is this program?")?)
             .args(std::env::args_os().skip(1))
             .args(["--lab", &self.names.0.to_string()])
-            .args(more)
+            .args(extra_args)
             .envs(environment.iter().map(|(name, value)| (name, value)))
             .kill_on_drop(true)
             .spawn()
             .context("ip (package iproute2)")?;
         let mut terminate = signal(SignalKind::terminate())?;
-        let ended = || Verdict::Vacuous("ended from outside".to_owned());
+        let ended = || Verdict::Vacuous("interrupted by a signal".to_owned());
         let status = tokio::select! {
             status = child.wait() => status?,
             _ = terminate.recv() => return Ok(ended()),
@@ -262,7 +261,8 @@ fn pids(namespace: &str) -> Vec<String> {
     listed.split_whitespace().map(str::to_owned).collect()
 }
 
-/// Sets of ports that are cut off from everybody, and of directed pairs that are cut off from each other.
+/// nftables rules that drop the traffic of isolated ports (`down`) and of directed port pairs
+/// (`cut`).
 const FAULTS: &str = "
 table bridge chaos {
     set down { type ifname; }
@@ -273,13 +273,13 @@ table bridge chaos {
 }
 ";
 
-/// A network in which a node or a link is cut; only the process in the switch's namespace has one.
+/// Injects partitions at the bridge. Only the harness process uses it.
 pub(crate) struct Network {
     switch: String,
 }
 
 impl Network {
-    /// Of a lab that this process runs in.
+    /// Creates a handle for the namespaces that this process runs in.
     pub(crate) fn new(names: Names) -> Self {
         Self {
             switch: names.switch(),
@@ -294,7 +294,7 @@ impl Network {
         )
     }
 
-    /// Cuts every node off at one moment.
+    /// Cuts off all nodes atomically.
     pub(crate) fn cut_all(&self) -> Result<()> {
         let ports: Vec<String> = (1..=NODES).map(|id| format!("n{id}")).collect();
         let ports = ports.join(", ");
@@ -312,7 +312,7 @@ impl Network {
         )
     }
 
-    /// Ends every cut.
+    /// Heals all partitions.
     pub(crate) fn heal(&self) -> Result<()> {
         load(
             &self.switch,

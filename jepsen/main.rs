@@ -1,8 +1,9 @@
-//! `chaos`: faults in real clusters, judged only by what clients and the admin API saw.
+//! `chaos`: Jepsen-style fault injection on real clusters, checked through clients and the admin
+//! API.
 //!
-//! A run is: start a cluster, run a workload that records every operation, inject the fault, let the
-//! cluster settle, read everything back, check. The history is written as JSON lines in Jepsen's
-//! shape. Exit code 0: the promise held; 1: a violation; 2: the run proves nothing.
+//! A run starts a cluster and a workload, injects faults, waits for recovery, reads the final state
+//! and checks the history. Exit codes: 0 if all checks pass, 1 for a violation, 2 if the run is
+//! inconclusive.
 
 mod abuse;
 mod api;
@@ -35,70 +36,70 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Faults in real clusters.
+/// Fault injection tests for Flotilla clusters.
 #[derive(Parser)]
 #[command(name = "chaos")]
 struct Arguments {
     #[command(subcommand)]
-    plan: Plan,
-    /// Folder for histories; nothing is written without it.
+    command: Command,
+    /// Output folder for histories. By default they are not written.
     #[arg(long, global = true)]
     out: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
-enum Plan {
-    /// SIGKILL of the Raft leader while people join, publish and rooms are written.
+enum Command {
+    /// Kill the Raft leader while clients join, publish and create rooms.
     KillLeader {
-        /// How many times.
+        /// Number of kills.
         #[arg(long, default_value_t = 5)]
         rounds: u32,
     },
-    /// People on three SDKs, while nodes die, freeze, are cut off or drained; needs root.
+    /// Kill, pause, partition or drain nodes during a call on three SDKs (needs root).
     Failover(failover::Options),
-    /// People on three SDKs, while one node after the other gets another version; needs root.
+    /// Upgrade one node at a time during a call on three SDKs (needs root).
     RollingUpgrade(rolling::Options),
-    /// The power of all nodes goes at one moment, under people on three SDKs; needs root.
+    /// Cut the power of all nodes at once during a call on three SDKs (needs root).
     PowerLoss(power::Options),
-    /// People on three SDKs in three regions, while one region fails; needs root.
+    /// Fail one of three regions during a call on three SDKs (needs root).
     Regions(regions::Options),
-    /// Measures the latency that nodes add between regions; needs root.
+    /// Measure the latency that nodes add between regions (needs root).
     RegionLatency(regions::latency::Options),
-    /// What this machine can do to a cluster.
+    /// Show which faults this machine can inject.
     Doctor,
-    /// A plan drawn from a seed, carried out and judged; needs root.
+    /// Generate a fault plan from a seed, run it and check the history (needs root).
     Run(run::Options),
-    /// Kills, pauses and partitions: the run that `make test` has; needs root.
+    /// Run a short plan of kills, pauses and partitions (needs root).
     Smoke(run::Smoke),
-    /// Every kind of fault alone and overlapping, on three and on five nodes; needs root.
+    /// Run every kind of fault, alone and overlapping, on three and five nodes (needs root).
     Matrix(run::matrix::Options),
-    /// Programs that are broken on purpose: each must be found out; needs root.
+    /// Verify that the checkers detect deliberately planted bugs (needs root).
     Broken(run::broken::Options),
-    /// What one client can do to the others in a call; needs root.
+    /// Check that one abusive client cannot disturb a call (needs root).
     Abuse(abuse::Options),
-    /// An attacker of `abuse`.
+    /// Run the attacker process of `abuse`.
     #[command(hide = true)]
     Attack(abuse::attack::Options),
-    /// Histories as other checkers read them.
+    /// Export histories for external checkers.
     Export(export::Options),
 }
 
 /// Verdict of a run.
 enum Verdict {
-    /// Every check held and the run had enough to check.
+    /// All checks passed with sufficient coverage.
     Holds,
-    /// What was violated.
+    /// The run found these violations.
     Violated(Vec<String>),
-    /// What was violated in a run that only reports.
+    /// The run found these violations, but `--report-only` is set.
     Reported(Vec<String>),
-    /// Why the run proves nothing.
+    /// The run is inconclusive for this reason.
     Vacuous(String),
-    /// Another process of this program has told it and ended with this code.
+    /// The result is already printed, for example by a child process. Holds the exit code.
     Told(Option<i32>),
 }
 
 impl Verdict {
-    /// Of a run that found these violations.
+    /// Returns the verdict for a run with these violations.
     fn of(violations: Vec<String>, report_only: bool) -> Self {
         match (violations.is_empty(), report_only) {
             (true, _) => Self::Holds,
@@ -111,30 +112,30 @@ impl Verdict {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    let verdict = match arguments.plan {
-        Plan::KillLeader { rounds } => kill_leader::run(rounds, arguments.out.as_deref()).await?,
-        Plan::Failover(options) => failover::run(options, arguments.out).await?,
-        Plan::RollingUpgrade(options) => rolling::run(options, arguments.out).await?,
-        Plan::PowerLoss(options) => power::run(options, arguments.out).await?,
-        Plan::Regions(options) => regions::run(options).await?,
-        Plan::RegionLatency(options) => regions::latency::run(options).await?,
-        Plan::Doctor => examine(),
-        Plan::Run(options) => run::run(options).await?,
-        Plan::Smoke(options) => run::smoke(options).await?,
-        Plan::Matrix(options) => run::matrix::run(options).await?,
-        Plan::Broken(options) => run::broken::run(options).await?,
-        Plan::Abuse(options) => abuse::run(options).await?,
-        Plan::Attack(options) => abuse::attack::run(options).await?,
-        Plan::Export(options) => export::run(&options)?,
+    let verdict = match arguments.command {
+        Command::KillLeader { rounds } => kill_leader::run(rounds, arguments.out.as_deref()).await?,
+        Command::Failover(options) => failover::run(options, arguments.out).await?,
+        Command::RollingUpgrade(options) => rolling::run(options, arguments.out).await?,
+        Command::PowerLoss(options) => power::run(options, arguments.out).await?,
+        Command::Regions(options) => regions::run(options).await?,
+        Command::RegionLatency(options) => regions::latency::run(options).await?,
+        Command::Doctor => examine(),
+        Command::Run(options) => run::run(options).await?,
+        Command::Smoke(options) => run::smoke(options).await?,
+        Command::Matrix(options) => run::matrix::run(options).await?,
+        Command::Broken(options) => run::broken::run(options).await?,
+        Command::Abuse(options) => abuse::run(options).await?,
+        Command::Attack(options) => abuse::attack::run(options).await?,
+        Command::Export(options) => export::run(&options)?,
     };
     Ok(print(&verdict))
 }
 
-/// Tells what this machine can do.
+/// Runs `chaos doctor`.
 fn examine() -> Verdict {
     let doctor = doctor::Doctor::examine();
-    say(&doctor.told());
-    if doctor.is_content() {
+    say(&doctor.describe());
+    if doctor.all_available() {
         Verdict::Told(Some(0))
     } else {
         Verdict::Vacuous("some faults cannot be injected on this machine".to_owned())
@@ -145,7 +146,7 @@ fn examine() -> Verdict {
 fn print(verdict: &Verdict) -> ExitCode {
     match verdict {
         Verdict::Holds => {
-            println!("verdict: every check held");
+            println!("verdict: all checks passed");
             ExitCode::SUCCESS
         }
         Verdict::Violated(violations) => {
@@ -162,7 +163,7 @@ fn print(verdict: &Verdict) -> ExitCode {
             ExitCode::SUCCESS
         }
         Verdict::Vacuous(why) => {
-            println!("verdict unknown, the run proves nothing: {why}");
+            println!("verdict: inconclusive: {why}");
             ExitCode::from(2)
         }
         Verdict::Told(code) => {

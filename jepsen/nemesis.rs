@@ -1,8 +1,8 @@
-//! The damage: kinds of faults, whom they hit, and how they are undone.
+//! The nemesis: fault classes, target selection, injection and healing.
 //!
-//! [`Class::inject`] gives an [`Injected`]; what holds a fault in force are values in it, so that it ends with them
-//! whatever happens to the run. [`Injected::heal`] also starts what the fault has stopped. Faults may overlap: links
-//! add up what is wrong with them, and each process is signalled by its own descriptor.
+//! [`Class::inject`] returns an [`Injected`] with drop guards, so a fault ends even if the run
+//! fails. [`Injected::heal`] also restarts stopped nodes. Faults may overlap: link impairments
+//! combine, and signals use pidfds.
 
 mod clock;
 mod disk;
@@ -33,31 +33,31 @@ pub(crate) enum Class {
     Kill,
     /// SIGSTOP and SIGCONT.
     Pause,
-    /// The nodes fall into two halves.
+    /// Partition into a majority and a minority.
     Halves,
-    /// Each node sees a majority, no two the same one. Needs five nodes.
+    /// Partition in which each node reaches a different majority. Needs five nodes.
     Ring,
-    /// Two halves that see each other only through one node.
+    /// Partition into two halves that both reach one bridge node.
     Bridge,
-    /// One node is heard, but hears nobody.
+    /// One node can send to its peers but receives nothing from them.
     OneWay,
-    /// Two nodes lose each other.
+    /// Partition between two nodes.
     Link,
-    /// One node comes and goes several times a second.
+    /// One node is partitioned and healed several times a second.
     Flapping,
-    /// Clients lose their node, the nodes do not lose each other.
+    /// One node is partitioned from the clients, but not from its peers.
     ClientCut,
-    /// Every packet takes longer.
+    /// Constant packet delay.
     Delay,
-    /// Some packets take longer than others.
+    /// Variable packet delay.
     Jitter,
     /// Packets are lost.
     Loss,
     /// Packets arrive twice.
     Duplication,
-    /// Packets overtake each other.
+    /// Packets are reordered.
     Reorder,
-    /// Bits are flipped.
+    /// Bits in packets are flipped.
     Corruption,
     /// The link is slow, and its queue fills.
     Bandwidth,
@@ -85,23 +85,23 @@ pub(crate) enum Class {
     SlowDisk,
     /// Syncs do not return.
     StalledDisk,
-    /// A few hundredths of a core.
+    /// A node is limited to a few percent of a CPU.
     CpuStarved,
-    /// Too little memory for a node and its neighbour: the node is killed.
+    /// The OOM killer kills a node.
     MemoryStarved,
-    /// A node is removed and comes back with an empty disk.
+    /// A node is removed and rejoins with an empty disk.
     Replace,
-    /// A node is away until the log that it lacks is gone.
+    /// A node is down until its missing log entries are purged, so it needs a snapshot.
     SnapshotCatchUp,
-    /// One node after the other is stopped and started.
+    /// Each node is restarted in turn.
     RollingRestart,
-    /// A node hands its people over and takes them back.
+    /// A node is drained and then resumed.
     Drain,
-    /// Another node leads.
+    /// Raft leadership is transferred to another node.
     LeaderTransfer,
 }
 
-/// Which node a fault looks for.
+/// The role by which a fault selects its target node.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, ValueEnum,
 )]
@@ -109,54 +109,54 @@ pub(crate) enum Class {
 pub(crate) enum Role {
     /// The Raft leader.
     Leader,
-    /// One that does not lead.
+    /// A Raft follower.
     Standby,
-    /// The one that serves most participants.
+    /// The node with the most participants.
     Home,
-    /// One from which a track goes to another node.
+    /// A node that relays a track to another node.
     Relay,
 }
 
 impl Role {
-    /// All of them.
+    /// All roles.
     pub(crate) const ALL: [Self; 4] = [Self::Leader, Self::Standby, Self::Home, Self::Relay];
 }
 
-/// How much of the cluster still has to work during a fault.
+/// The guarantee that the cluster must keep during a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Promise {
-    /// A majority of the nodes is well and in touch: changes go on within this time.
+    /// A majority is healthy and connected, so writes must succeed again within this time.
     GoesOn(Duration),
-    /// Only nothing wrong may be answered.
+    /// Safety only: the cluster may be unavailable, but must not return wrong results.
     Safe,
 }
 
-/// A fault in force.
+/// An active fault.
 #[derive(Default)]
 pub(crate) struct Injected {
-    /// Whom it hit.
+    /// The affected nodes.
     pub(crate) hit: Vec<u64>,
-    /// What it was, in words.
+    /// Description for reports.
     pub(crate) told: String,
-    /// End of these is the end of the fault.
+    /// Guards that end the fault when dropped.
     guards: Vec<Box<dyn Any>>,
-    /// Nodes to be started again.
+    /// Nodes to restart when healing.
     stopped: Vec<u64>,
-    /// Disks to be mounted again before that.
+    /// Nodes whose disks must be remounted before they restart.
     dark: Vec<u64>,
-    /// What else is to be done at the end.
+    /// Further healing steps.
     undo: Vec<Undo>,
 }
 
-/// What an injection leaves to be done.
+/// A step needed to heal a fault.
 pub(crate) enum Undo {
-    /// The node takes people again.
+    /// Resume a drained node.
     Resume(u64),
-    /// The node, which was removed from the cluster, gets an empty disk and joins anew.
+    /// Rejoin a removed node with an empty disk.
     Rejoin(u64),
-    /// The node is started again, whether it still runs or not.
+    /// Restart a node, whether or not it is running.
     Restart(u64),
-    /// The node may refuse to start with what is on its disk; then it is replaced.
+    /// Start a node, or replace it if it rejects its corrupted data.
     StartOrReplace(u64),
 }
 
@@ -174,15 +174,15 @@ impl Injected {
         self
     }
 
-    /// Undoes it.
+    /// Heals the fault and returns remarks for the report.
     ///
     /// # Errors
-    /// What could not be undone.
+    /// Fails if a disk or node cannot be restored.
     pub(crate) fn heal(mut self, world: &mut World) -> Result<Vec<String>> {
         self.guards.clear();
         let mut remarks = Vec::new();
         for id in &self.dark {
-            world.remount(*id).context("a disk without power")?;
+            world.remount(*id).context("cannot remount a disk after a power loss")?;
         }
         for id in &self.stopped {
             world.start(*id)?;
@@ -195,18 +195,18 @@ impl Injected {
 }
 
 impl Class {
-    /// Its name on the command line and in reports.
+    /// Returns the name used on the command line and in reports.
     pub(crate) fn name(self) -> String {
         self.to_possible_value()
             .map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// All of them, in the order of the table.
+    /// Returns all fault classes in report order.
     pub(crate) fn all() -> Vec<Self> {
         Self::value_variants().to_vec()
     }
 
-    /// How long it lasts, in milliseconds.
+    /// Returns the fault's default duration in milliseconds.
     pub(crate) fn lasts_ms(self) -> u64 {
         match self {
             Self::Kill | Self::ClockDrift | Self::Flapping | Self::SlowDisk | Self::CpuStarved => {
@@ -221,7 +221,7 @@ impl Class {
         }
     }
 
-    /// Whether it looks for a node in a role.
+    /// Returns the roles that this fault can target.
     pub(crate) fn roles(self) -> &'static [Role] {
         match self {
             Self::Halves
@@ -244,16 +244,16 @@ impl Class {
         }
     }
 
-    /// Whether it leaves a node without the majority, which goes on where it is.
+    /// Returns true if the fault partitions a running node from the majority.
     pub(crate) fn cuts_off(self) -> bool {
         matches!(self, Self::Halves | Self::OneWay | Self::Flapping)
     }
 
-    /// What must go on during it.
+    /// Returns the guarantee that must hold during this fault.
     pub(crate) fn promise(self) -> Promise {
         match self {
             Self::PowerQuorum | Self::PowerAll => Promise::Safe,
-            // Whoever has the better half may be the one that is slow to notice.
+            // A slow node takes longer to detect than a dead one.
             Self::CpuStarved | Self::Bandwidth | Self::SlowDisk | Self::StalledDisk => {
                 Promise::GoesOn(Duration::from_secs(15))
             }
@@ -264,7 +264,7 @@ impl Class {
         }
     }
 
-    /// Why it cannot be had with so many nodes.
+    /// Returns the reason why this fault is impossible with this number of nodes, if any.
     pub(crate) fn missing_with(self, nodes: u64) -> Option<String> {
         match self {
             Self::Ring if nodes < 5 => Some("a majority ring needs five nodes".to_owned()),
@@ -275,10 +275,10 @@ impl Class {
         }
     }
 
-    /// Puts it into force.
+    /// Injects the fault at a node with the given role.
     ///
     /// # Errors
-    /// Why it is not, or not for sure.
+    /// Fails if the fault cannot be injected or confirmed.
     pub(crate) fn inject(
         self,
         role: Role,

@@ -1,9 +1,8 @@
-//! The network of a chaos run: a namespace for each node, one for the judge and all clients, and an
-//! emulator in between that every packet passes.
+//! The emulated network: one namespace per node, and one for the harness and its clients.
 //!
-//! Each namespace has one TUN device; [`emulator`] reads them all and hands packets on by address, with
-//! the [`impairment`] of each directed pair. Nothing is installed at the nodes, a cut link is a black hole as on a
-//! real network, and a fault takes effect with the next packet.
+//! Each namespace has a TUN device. [`emulator`] routes packets between them and applies the
+//! [`impairment`] of each directed link. A cut link drops packets silently, and a fault applies
+//! from the next packet.
 
 pub(crate) mod emulator;
 pub(crate) mod impairment;
@@ -11,30 +10,31 @@ pub(crate) mod tun;
 
 use std::net::Ipv4Addr;
 
-/// The last part of an address in 10.79.0.0/24: who is who in a run.
+/// A host in the emulated network: the last octet of its address in 10.79.0.0/24.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct End(pub(crate) u8);
 
 impl End {
-    /// Where servers' API is called from.
+    /// The harness, which calls the server API.
     pub(crate) const JUDGE: Self = Self(254);
 
-    /// A node's.
+    /// Returns a node's host.
     pub(crate) fn node(id: u64) -> Self {
         Self(u8::try_from(id).unwrap_or(99))
     }
 
-    /// A client's; there are up to 150.
+    /// Returns a client's host. Indices wrap at 150.
     pub(crate) fn client(index: usize) -> Self {
         Self(101 + u8::try_from(index % 150).unwrap_or(0))
     }
 
-    /// A client that shares its address with nobody, so that packets tell whose they are.
+    /// Returns true for an address that only one client uses, so that its packets can be
+    /// attributed.
     pub(crate) fn is_alone(self) -> bool {
         (101..=200).contains(&self.0)
     }
 
-    /// Its address.
+    /// Returns the host's IP address.
     pub(crate) fn address(self) -> Ipv4Addr {
         Ipv4Addr::new(10, 79, 0, self.0)
     }

@@ -1,6 +1,6 @@
-//! Judges that share nothing with ours: Porcupine, in Go, asked about a sample of a run's keys.
+//! Runs Porcupine, an independent linearizability checker in Go, on a sample of a run's keys.
 //!
-//! Built before a run goes into its namespaces, which have no way to a module proxy.
+//! It is built before the run enters its namespaces, which cannot reach a module proxy.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::check::Opinion;
 
-/// So many keys of a history are judged.
+/// Number of keys to check per history.
 const KEYS: &str = "60";
 
 fn program() -> Result<PathBuf> {
@@ -17,10 +17,10 @@ fn program() -> Result<PathBuf> {
     Ok(own.with_file_name("chaos-porcupine"))
 }
 
-/// Builds it beside this program.
+/// Builds the Porcupine checker next to this executable.
 ///
 /// # Errors
-/// What Go says; without Go, that.
+/// Fails if Go is missing or the build fails.
 pub(crate) fn build() -> Result<()> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("outside/porcupine");
     let done = Command::new("go")
@@ -29,35 +29,35 @@ pub(crate) fn build() -> Result<()> {
         .arg(".")
         .current_dir(source)
         .output()
-        .context("Go is needed for Porcupine, the independent judge")?;
-    let told = String::from_utf8_lossy(&done.stderr);
-    ensure!(done.status.success(), "go build: {told}");
+        .context("Go is needed for Porcupine, the independent checker")?;
+    let printed = String::from_utf8_lossy(&done.stderr);
+    ensure!(done.status.success(), "go build: {printed}");
     Ok(())
 }
 
-/// What it says of a history's registers.
+/// Checks the registers of a history file with Porcupine.
 pub(crate) fn judge(history: &Path) -> Opinion {
     let mut opinion = Opinion::new("Porcupine");
-    let asked = program().and_then(|program| {
+    let output = program().and_then(|program| {
         let mut command = Command::new(program);
         command.args(["-keys", KEYS]).arg(history);
         command.output().context("Porcupine was not built")
     });
-    let done = match asked {
+    let done = match output {
         Ok(done) => done,
         Err(failure) => {
             opinion.undecided.push(format!("{failure:#}"));
             return opinion;
         }
     };
-    let told = String::from_utf8_lossy(&done.stdout);
-    let lines = || told.lines().map(str::to_owned);
+    let printed = String::from_utf8_lossy(&done.stdout);
+    let lines = || printed.lines().map(str::to_owned);
     match done.status.code() {
         Some(0) => {
-            let judged = told.trim();
-            opinion.looked_at = judged
+            let summary = printed.trim();
+            opinion.looked_at = summary
                 .strip_prefix("linearizable: ")
-                .unwrap_or(judged)
+                .unwrap_or(summary)
                 .to_owned();
         }
         Some(1) => opinion.extend(lines()),
@@ -97,9 +97,9 @@ mod tests {
         history
     }
 
-    /// Go is part of what the tests need: without it this fails.
+    /// Requires Go.
     #[test]
-    fn porcupine_agrees_with_a_sound_history_and_finds_a_stale_read() -> Result<()> {
+    fn porcupine_accepts_a_linearizable_history_and_detects_a_stale_read() -> Result<()> {
         build()?;
         let folder = tempfile::TempDir::new()?;
         let file = folder.path().join("history.jsonl");

@@ -1,11 +1,12 @@
-//! Plan: the power of all nodes goes at one moment and comes back some seconds later, under people on
-//! three SDKs and writers whose every change was acknowledged.
+//! `chaos power-loss`: cuts the power of all nodes for a few seconds, during a write workload and a
+//! call on three SDKs.
 //!
-//! Promise: whatever was acknowledged is there; clients come back by themselves, in the sessions that they
-//! had, and nobody is told that somebody left. The nodes' data is on disks that lose what was not synced
-//! ([`testkit::disk`]), their network is silent while they have no power, and so is the balancer, unless
-//! it has power of its own. Judged as [`crate::failover`] judges, but for messages: whoever loses its
-//! memory loses what was in it.
+//! Every acknowledged write must survive. Clients must resume their sessions, and no participant
+//! may be reported as having left. The disks lose unsynced data ([`testkit::disk`]), and the
+//! network drops all packets. By default the load balancer loses power too.
+//!
+//! The checks are those of [`crate::failover`], except that messages buffered in memory may be
+//! lost.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,15 +31,15 @@ use crate::lab::{self, NODES, Names, SWITCH_ADDRESS};
 use crate::workload::{Survey, Worker};
 use crate::{Verdict, checker, say};
 
-/// How long the writers work before the power goes.
-const WORK: Duration = Duration::from_secs(3);
-/// Fewer acknowledged changes prove nothing.
+/// Duration of the write workload before the power loss.
+const WARM_UP: Duration = Duration::from_secs(3);
+/// Minimum number of acknowledged writes for a conclusive round.
 const WRITES_MIN: usize = 20;
 
-/// Options of the plan.
+/// Options of `chaos power-loss`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// How often.
+    /// Number of power losses.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
     /// Seconds without power.
@@ -47,31 +48,32 @@ pub(crate) struct Options {
     /// Only this node loses its power.
     #[arg(long)]
     only: Option<u64>,
-    /// The balancer in front of the nodes has power of its own and resets its connections at once.
+    /// Keep the load balancer powered, so that it resets its connections at once.
     #[arg(long)]
     balancer_stays: bool,
-    /// Clients on the Python SDK; spread over the nodes, like those of the other kinds.
+    /// Number of clients on the Python SDK. Clients of each SDK are spread over the nodes.
     #[arg(long, default_value_t = 2)]
     python: usize,
-    /// Clients on rtc-node.
+    /// Number of clients on rtc-node.
     #[arg(long, default_value_t = 2)]
     node: usize,
-    /// Clients in Chromium.
+    /// Number of clients in Chromium.
     #[arg(long, default_value_t = 1)]
     chromium: usize,
-    /// To how many others each client subscribes, 0: to all; decoding is what fills a small machine.
+    /// Number of publishers that each client subscribes to, or 0 for all. Decoding can saturate a
+    /// small machine.
     #[arg(long, default_value_t = 2)]
     hears: usize,
-    /// Milliseconds between two messages of a client to all others.
+    /// Interval between a client's broadcast messages, in milliseconds.
     #[arg(long, default_value_t = 50)]
     pause: u64,
     /// Report violations, but do not fail.
     #[arg(long)]
     report_only: bool,
-    /// Where the report goes as JSON.
+    /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/power-loss.json")]
     json: PathBuf,
-    /// Number of the namespaces; given by the process that made them.
+    /// ID of the network namespaces, set by the parent process.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -93,7 +95,7 @@ impl Options {
     }
 }
 
-/// Runs the plan: makes namespaces and starts itself in them, or does the rounds.
+/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the rounds.
 pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
     if let Err(missing) = disk::available() {
         return Ok(Verdict::Vacuous(missing));
@@ -107,7 +109,7 @@ pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdic
     for (place, disk) in places.iter_mut().zip(rack.disks()) {
         place.data = Some(disk.mount_point().join("data"));
     }
-    let mut stage = Stage::set(options.cast(), names, &places).await?;
+    let mut stage = Stage::start(options.cast(), names, &places).await?;
     let outcome = play(&mut stage, &mut rack, &options, out.as_deref()).await;
     stage
         .conclude(outcome, &options.json, false, options.report_only)
@@ -142,7 +144,7 @@ async fn play(
     Ok((report, violations))
 }
 
-/// One loss of power, from a whole cluster to a whole cluster.
+/// Runs one power loss, waits for recovery and checks the result.
 async fn round(
     stage: &mut Stage,
     rack: &mut Rack,
@@ -155,13 +157,13 @@ async fn round(
     let leader = stage.leader()?;
     let hit = options.hit();
     let writers = Writers::start(stage, &hit, number, history);
-    tokio::time::sleep(WORK).await;
+    tokio::time::sleep(WARM_UP).await;
     let before = present(stage, hit[0])?;
     stage.record_from(now_ms() - BEFORE);
     let at = now_ms();
     cut(stage, rack, options, &hit)?;
     tokio::time::sleep(Duration::from_secs_f64(options.dark)).await;
-    // What is asked of a node without power has no answer; asking on would only delay the survey.
+    // Stop the writers, because further requests would only time out and delay the final read.
     writers.stop.store(true, Ordering::Relaxed);
     tokio::task::block_in_place(|| restore(stage, rack, &hit))?;
     let calm = now_ms();
@@ -169,25 +171,25 @@ async fn round(
         hit.iter()
             .try_for_each(|id| stage.cluster.wait_until_answers(*id))
     })?;
-    let answers = now_ms();
-    // What was under way when the power went may be acknowledged now, and a node that answers may still
-    // be applying its log.
+    let responsive = now_ms();
+    // Wait before the final read: in-flight requests may still complete, and nodes may still be
+    // applying their logs.
     let room = writers.room.clone();
     let clients = writers.end().await?;
     stage.wait_until_whole()?;
-    let asked = stage.cluster.node(hit[0]).url.clone();
-    let survey = tokio::task::block_in_place(|| Survey::ask(&asked, &room))?;
+    let url = stage.cluster.node(hit[0]).url.clone();
+    let survey = tokio::task::block_in_place(|| Survey::ask(&url, &room))?;
     let after = present(stage, hit[0])?;
     let operations = history.operations();
     let mut violations = survey.check(&operations);
-    violations.extend(lost_people(&before, &after));
-    violations.extend(lost_number(&operations, &after, &stage.agents[0].identity));
+    violations.extend(lost_participants(&before, &after));
+    violations.extend(lost_counter_write(&operations, &after, &stage.agents[0].identity));
     let [joins, publishes, writes, numbers] =
         ["join", "publish", "write", "metadata"].map(|f| checker::acknowledged(&operations, f));
     if joins == 0 || publishes == 0 || writes < WRITES_MIN || numbers < WRITES_MIN {
         violations.push(format!(
             "only {joins} joins, {publishes} publishes, {writes} rooms and {numbers} changes of metadata were \
-             acknowledged: proves nothing"
+             acknowledged: inconclusive"
         ));
     }
     let touched = match options.only {
@@ -197,11 +199,11 @@ async fn round(
     let judgement = stage.observe(touched, at, calm).await;
     drop(clients);
     say(&format!(
-        "{} node(s) without power for {:.1} s, all answer {:.1} s after it is back; {joins} joins, \
+        "{} node(s) without power for {:.1} s, all respond {:.1} s after it is back; {joins} joins, \
          {publishes} publishes, {writes} rooms, {numbers} changes of metadata acknowledged",
         hit.len(),
         (calm - at) / 1e3,
-        (answers - calm) / 1e3,
+        (responsive - calm) / 1e3,
     ));
     let mut promised = judgement.counts;
     promised.messages_lost = 0;
@@ -217,7 +219,7 @@ async fn round(
     Ok((round, violations))
 }
 
-/// Takes the power away: first the network, so that no last word of a dying system gets out.
+/// Cuts the power. The network is cut first, so that no packet escapes from a dying node.
 fn cut(stage: &mut Stage, rack: &mut Rack, options: &Options, hit: &[u64]) -> Result<()> {
     match options.only {
         None => stage.network.cut_all()?,
@@ -243,7 +245,7 @@ fn restore(stage: &mut Stage, rack: &mut Rack, hit: &[u64]) -> Result<()> {
     Ok(())
 }
 
-/// Who is in the room: session, tracks and metadata of each.
+/// The sid, track sids and metadata of each participant, by identity.
 type Present = BTreeMap<String, (String, Vec<String>, String)>;
 
 fn present(stage: &mut Stage, node: u64) -> Result<Present> {
@@ -252,8 +254,8 @@ fn present(stage: &mut Stage, node: u64) -> Result<Present> {
     let listed =
         tokio::task::block_in_place(|| room_service::call(&url, "ListParticipants", ROOM, &body))?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let people = listed["participants"].as_array().context("a list")?;
-    Ok(people
+    let participants = listed["participants"].as_array().context("a list")?;
+    Ok(participants
         .iter()
         .map(|one| {
             let tracks = one["tracks"].as_array().into_iter().flatten();
@@ -265,7 +267,7 @@ fn present(stage: &mut Stage, node: u64) -> Result<Present> {
         .collect())
 }
 
-fn lost_people(before: &Present, after: &Present) -> Vec<String> {
+fn lost_participants(before: &Present, after: &Present) -> Vec<String> {
     before
         .iter()
         .filter_map(|(identity, (sid, tracks, _))| match after.get(identity) {
@@ -279,8 +281,9 @@ fn lost_people(before: &Present, after: &Present) -> Vec<String> {
         .collect()
 }
 
-/// The counter's metadata may be older than what was acknowledged for none of its values.
-fn lost_number(
+/// Returns a violation if the counter in a participant's metadata is below its highest acknowledged
+/// value.
+fn lost_counter_write(
     operations: &[crate::history::Operation],
     after: &Present,
     identity: &str,
@@ -295,7 +298,7 @@ fn lost_number(
         .then(|| format!("{identity}'s metadata is {found}, but {acknowledged} was acknowledged"))
 }
 
-/// Those whose changes are acknowledged.
+/// The running join and write workers.
 struct Writers {
     stop: Arc<AtomicBool>,
     room: String,
@@ -304,7 +307,8 @@ struct Writers {
 }
 
 impl Writers {
-    /// On every node that is going to lose its power, so that what it acknowledged last counts.
+    /// Starts workers on every node that will lose power, to test each node's last acknowledged
+    /// writes.
     fn start(stage: &mut Stage, hit: &[u64], number: u32, history: &History) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let room = format!("power-{number}");
@@ -336,7 +340,7 @@ impl Writers {
         }
     }
 
-    /// Waits for the last of them; whoever joined is still in.
+    /// Waits for all workers and returns the clients that they connected.
     async fn end(self) -> Result<Vec<Client>> {
         let mut clients = Vec::new();
         for joiner in self.joiners {

@@ -1,6 +1,7 @@
-//! A stream of RTP from a client of one node to a client of another, every five milliseconds, that shows
-//! how long media stood still. Runs on a thread of its own, so that a plan's other clients, which share
-//! the process, do not hold it up; what it was late by itself is known and taken off.
+//! Measures media gaps with an RTP packet every 5 ms between clients of two nodes.
+//!
+//! The probe has its own thread, so other clients in the process cannot delay it. Its own send
+//! delays are subtracted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,16 +16,16 @@ use testkit::token;
 use tokio::sync::oneshot;
 
 const INTERVAL: Duration = Duration::from_millis(5);
-/// RTP time units of an interval at 48 kHz.
-const UNITS: u32 = 240;
+/// RTP timestamp increment per packet, at 48 kHz.
+const TIMESTAMP_STEP: u32 = 240;
 
-/// A running stream.
+/// A running media probe.
 pub(crate) struct Probe {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Result<Record>>,
 }
 
-/// What was sent and what arrived; the payload carries the number.
+/// Send and arrival times of the probe's packets. Each payload carries the packet's number.
 #[derive(Default)]
 pub(crate) struct Record {
     sent: Vec<Instant>,
@@ -37,14 +38,14 @@ struct Arrival {
     at: Instant,
 }
 
-/// How media stood still.
+/// Gap statistics of a probe stream.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct Stillness {
     /// Longest time between two packets.
     pub(crate) gap: Duration,
-    /// The same without the time for which the probe itself did not send.
+    /// Longest time between two packets, excluding the probe's own send delays.
     pub(crate) silence: Duration,
-    /// Where a sequence number did not follow the one before.
+    /// Number of sequence number discontinuities.
     pub(crate) breaks: usize,
     pub(crate) packets: usize,
 }
@@ -73,7 +74,7 @@ impl Probe {
         }
     }
 
-    /// Ends it.
+    /// Stops the probe and returns its record.
     pub(crate) fn stop(self) -> Result<Record> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread
@@ -123,7 +124,7 @@ impl Record {
         payload[76..].copy_from_slice(&number.to_be_bytes());
         self.sent.push(Instant::now());
         track
-            .write(number.wrapping_mul(UNITS), false, Bytes::from(payload))
+            .write(number.wrapping_mul(TIMESTAMP_STEP), false, Bytes::from(payload))
             .await
     }
 
@@ -138,7 +139,7 @@ impl Record {
         });
     }
 
-    /// How media stood still from `since` on.
+    /// Returns the gap statistics for packets that arrived after `since`.
     pub(crate) fn stillness(&self, since: Instant) -> Stillness {
         let mut found = Stillness::default();
         for pair in self.arrived.windows(2).filter(|pair| pair[1].at > since) {
@@ -146,7 +147,7 @@ impl Record {
             let sent = |arrival: &Arrival| self.sent.get(arrival.number).copied();
             let paused = match (sent(&pair[0]), sent(&pair[1])) {
                 (Some(one), Some(other)) => {
-                    // Each packet that did not arrive in between was one that should have.
+                    // Lost packets were sent on schedule, so their intervals are no sender pause.
                     let missing = pair[1].number.saturating_sub(pair[0].number + 1);
                     let regular = INTERVAL * u32::try_from(missing + 1).unwrap_or(u32::MAX);
                     other.saturating_duration_since(one).saturating_sub(regular)
@@ -166,7 +167,7 @@ impl Record {
 mod tests {
     use super::*;
 
-    /// Packets sent and arrived at these milliseconds; those without an arrival were lost.
+    /// Builds a record from (send, arrival) times in milliseconds. `None` marks a lost packet.
     fn record(packets: &[(u64, Option<u64>)]) -> (Record, Instant) {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standstill_of_the_way_counts_whole() {
+    fn delay_in_transit_counts_fully_as_a_gap() {
         let (record, start) = record(&[(0, Some(1)), (5, Some(80)), (10, Some(80))]);
         let found = record.stillness(start);
         assert_eq!(
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_the_probe_is_taken_off() {
+    fn sender_pause_is_subtracted_from_the_gap() {
         let (record, start) = record(&[(0, Some(1)), (100, Some(101)), (105, Some(106))]);
         let found = record.stillness(start);
         assert_eq!(
@@ -206,14 +207,14 @@ mod tests {
     }
 
     #[test]
-    fn lost_packets_are_a_break_and_a_silence() {
+    fn lost_packets_count_as_a_gap_and_a_sequence_break() {
         let (record, start) = record(&[(0, Some(1)), (5, None), (10, None), (15, Some(16))]);
         let found = record.stillness(start);
         assert_eq!((found.silence, found.breaks, found.packets), (ms(15), 1, 1));
     }
 
     #[test]
-    fn what_was_before_does_not_count() {
+    fn gaps_before_the_start_time_are_ignored() {
         let (record, start) = record(&[(0, Some(1)), (5, Some(80)), (85, Some(86))]);
         let found = record.stillness(start + ms(81));
         assert_eq!(found.packets, 1);

@@ -1,8 +1,10 @@
-//! Plan: a call spans three regions of three nodes, 80 ms apart, and one region fails.
+//! `chaos regions`: fails one region during a call across three regions of three nodes, with 80 ms
+//! RTT between them.
 //!
-//! Promise: its clients go on in the next region, and no other client sees them leave. No change is lost
-//! that the server API acknowledged before the failure. One client of each SDK is in the failing region,
-//! and a witness is in another. The fronts play DNS with health checks.
+//! The failed region's clients must continue in the next region, and no other client may see them
+//! leave. No write acknowledged before the failure may be lost. One client per SDK is in the
+//! failing region, and an observer is in another. The load balancer simulates DNS with health
+//! checks.
 
 pub(crate) mod latency;
 mod ledger;
@@ -32,70 +34,74 @@ use ledger::Ledger;
 use report::Round;
 
 /// The regions and their nodes.
-const REGIONS: [(&str, RangeInclusive<u64>); 3] = [("fra", 1..=3), ("nyc", HIT), ("sin", 7..=9)];
+const REGIONS: [(&str, RangeInclusive<u64>); 3] = [("fra", 1..=3), ("nyc", TARGET_NODES), ("sin", 7..=9)];
 const NODES: u64 = 9;
 /// The nodes of the region that fails.
-const HIT: RangeInclusive<u64> = 4..=6;
+const TARGET_NODES: RangeInclusive<u64> = 4..=6;
 /// Delay between two regions, in each direction.
 const ONE_WAY: Duration = Duration::from_millis(40);
-const CAST: Cast = Cast {
+const CLIENTS: Cast = Cast {
     python: 2,
     node: 1,
     chromium: 1,
     hears: 0,
     pause_ms: 200,
 };
-/// The node of each client of the cast.
+/// The initial home node of each client.
 const HOMES: [u64; 4] = [1, 4, 5, 6];
-/// The nodes of the first client, in turns: in the third region, and in the one that takes over.
-const WITNESS_HOMES: [u64; 2] = [1, 8];
-/// How long DNS still names a dead region, in [`Fault::KillLate`].
+/// The observer client's home alternates between the uninvolved region and the region that takes
+/// over.
+const OBSERVER_HOMES: [u64; 2] = [1, 8];
+/// Time for which DNS still points to the dead region in [`Fault::KillLate`].
 const DNS_LATE: Duration = Duration::from_secs(2);
-/// How long the cluster may take for a verdict, or for a return.
-const STATUS_MAX: Duration = Duration::from_secs(40);
+/// Timeout for a region to be declared lost or to recover.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// What happens to the region.
+/// A fault of one region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 enum Fault {
-    /// All its processes are killed.
+    /// All nodes of the region are killed.
     Kill,
-    /// The same, and DNS notices late: SDKs on the Rust core fail to resume, and join anew.
+    /// The region is killed and DNS updates late. SDKs on the Rust core then rejoin instead of
+    /// resuming.
     KillLate,
-    /// It is cut off from the other regions and from its clients.
+    /// The region is partitioned from the other regions and from its clients.
     Cut,
-    /// An operator fails it while it runs.
+    /// An operator runs `fail-region` on the healthy region.
     Fail,
-    /// It is cut off from the other regions only, until they declare it lost.
+    /// The region is partitioned from the other regions only, until they declare it lost.
     Island,
-    /// Its links to one other region are cut.
+    /// The region is partitioned from one other region.
     Link,
-    /// It is back, and DNS sends its clients there again. Follows each fault that moved them.
+    /// The region has recovered, and DNS sends its clients back. Follows each fault that moved
+    /// them.
     #[value(skip)]
     Return,
 }
 
-/// Options of the plan.
+/// Options of `chaos regions`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Which faults, in this order.
+    /// Faults to inject, in order.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::value_variants().to_vec())]
     faults: Vec<Fault>,
-    /// How many of each.
+    /// Number of rounds per fault.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
-    /// To how many others each client subscribes; 0: to all. With all, the call nearly fills two slow cores.
-    #[arg(long, default_value_t = CAST.hears)]
+    /// Number of publishers that each client subscribes to, or 0 for all. With all, the call nearly
+    /// saturates two slow CPUs.
+    #[arg(long, default_value_t = CLIENTS.hears)]
     hears: usize,
-    /// Where the report goes as JSON.
+    /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/regions.json")]
     json: PathBuf,
-    /// Number of the namespaces; given by the process that made them.
+    /// ID of the network namespaces, set by the parent process.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
 
-/// The network between the regions. Clients are near to all of them.
+/// The emulated network between regions. Client links have no added delay.
 struct Wan {
     emulator: Emulator,
     _delay: InForce,
@@ -131,11 +137,11 @@ impl Wan {
         Ok((Self { emulator, _delay }, cluster))
     }
 
-    /// Cuts the failing region off from these ends.
+    /// Partitions the failing region from the given hosts.
     fn cut(&self, from: &[End]) -> InForce {
         self.emulator
             .control()
-            .impair(between(&ends(HIT), from), Impairment::CUT)
+            .impair(between(&ends(TARGET_NODES), from), Impairment::CUT)
     }
 }
 
@@ -143,31 +149,31 @@ fn ends(nodes: impl Iterator<Item = u64>) -> Vec<End> {
     nodes.map(End::node).collect()
 }
 
-/// Runs the plan: makes namespaces and starts itself in them, or does the rounds.
+/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the rounds.
 pub(crate) async fn run(options: Options) -> Result<Verdict> {
     let Some(names) = options.lab.map(Names) else {
-        return lab::play_apart(NODES, CAST.clients()).await;
+        return lab::play_apart(NODES, CLIENTS.clients()).await;
     };
-    let (wan, cluster) = Wan::start(names, CAST.clients())?;
+    let (wan, cluster) = Wan::start(names, CLIENTS.clients())?;
     let cast = Cast {
         hears: options.hears,
-        ..CAST
+        ..CLIENTS
     };
     let stage = Stage::around((cluster, tempfile::tempdir()?), cast, names, HOMES.to_vec()).await?;
-    // Nine nodes and four clients share the machine: a slow answer is no fault.
+    // Nine nodes and four clients share the machine, so slow health checks are normal.
     stage.fronts.expect_silence(false);
     let mut run = Run {
         stage,
         wan,
         rounds: Vec::new(),
     };
-    let played = run.play(&options).await;
+    let result = run.play(&options).await;
     let violations = report::conclude(&run.rounds, &options.json)?;
-    if played.is_err() || !violations.is_empty() {
+    if result.is_err() || !violations.is_empty() {
         run.stage.keep_logs(&options.json)?;
     }
     let stopped = run.stage.strike().await;
-    played.and(stopped)?;
+    result.and(stopped)?;
     Ok(Verdict::of(violations, false))
 }
 
@@ -180,7 +186,7 @@ struct Run {
 impl Run {
     async fn play(&mut self, options: &Options) -> Result<()> {
         for fault in &options.faults {
-            for home in WITNESS_HOMES.into_iter().cycle().take(options.rounds) {
+            for home in OBSERVER_HOMES.into_iter().cycle().take(options.rounds) {
                 self.stage.homes[0] = home;
                 self.stage.gather().await?;
                 self.stage.wait_until_live(LIVE_MAX).await?;
@@ -193,7 +199,7 @@ impl Run {
 
     async fn round(&mut self, fault: Fault) -> Result<()> {
         self.stage.record_from(now_ms());
-        let url = self.stage.cluster.node(*HIT.start()).url.clone();
+        let url = self.stage.cluster.node(*TARGET_NODES.start()).url.clone();
         let ledger = Ledger::start(&url, self.rounds.len()).await?;
         let at = now_ms();
         let cut = self.inject(fault).await?;
@@ -201,7 +207,7 @@ impl Run {
         let stays = matches!(fault, Fault::Island | Fault::Link);
         self.observe(fault, at, stays).await?;
         let acknowledged = acknowledged.await?;
-        self.check_ledger(&acknowledged, at, 1);
+        self.check_counter(&acknowledged, at, 1);
 
         drop(cut);
         self.restore(fault)?;
@@ -213,24 +219,24 @@ impl Run {
         }
         self.wait_for_status("serving")?;
         for (_, nodes) in REGIONS {
-            self.check_ledger(&acknowledged, Ms::MAX, *nodes.end());
+            self.check_counter(&acknowledged, Ms::MAX, *nodes.end());
         }
         Ok(())
     }
 
-    /// Returns the cut that stays in force during the observation.
+    /// Injects a fault. Returns the guard of a partition that must last through the measurement.
     async fn inject(&mut self, fault: Fault) -> Result<Option<InForce>> {
-        let mut others = ends((1..=NODES).filter(|id| !HIT.contains(id)));
+        let mut others = ends((1..=NODES).filter(|id| !TARGET_NODES.contains(id)));
         match fault {
-            Fault::Kill => self.stage.cluster.kill_together(HIT)?,
+            Fault::Kill => self.stage.cluster.kill_together(TARGET_NODES)?,
             Fault::KillLate => {
                 self.stage.fronts.set_refusing(true);
-                self.stage.cluster.kill_together(HIT)?;
+                self.stage.cluster.kill_together(TARGET_NODES)?;
                 sleep(DNS_LATE).await;
                 self.stage.fronts.set_refusing(false);
             }
             Fault::Cut => {
-                others.extend((0..CAST.clients()).map(End::client).chain([End::JUDGE]));
+                others.extend((0..CLIENTS.clients()).map(End::client).chain([End::JUDGE]));
                 return Ok(Some(self.wan.cut(&others)));
             }
             Fault::Fail => drop(block_in_place(|| {
@@ -251,27 +257,28 @@ impl Run {
             if fault == Fault::Fail {
                 self.stage.cluster.admin(&["return-region", "nyc"])?;
             }
-            for id in HIT {
+            for id in TARGET_NODES {
                 let node = self.stage.cluster.node(id);
                 if !node.is_running() {
                     node.start()?;
                 }
             }
-            wait(STATUS_MAX, "the region passes its health checks", || {
-                Ok(HIT.into_iter().all(|id| self.stage.fronts.is_up(id)))
+            wait(STATUS_TIMEOUT, "the region passes its health checks", || {
+                Ok(TARGET_NODES.into_iter().all(|id| self.stage.fronts.is_up(id)))
             })
         })
     }
 
-    /// Judges what the clients saw. `at_home`: the failing region should serve its clients at the end.
+    /// Checks the clients' observations. `at_home` is true if the target region should serve its
+    /// clients at the end.
     async fn observe(&mut self, fault: Fault, at: Ms, at_home: bool) -> Result<()> {
-        let movers = HOMES.iter().filter(|home| HIT.contains(home)).count();
+        let movers = HOMES.iter().filter(|home| TARGET_NODES.contains(home)).count();
         let deadline = now_ms() + LIVE_MAX.as_secs_f64() * 1e3;
         loop {
-            // Asking takes processor time from the takeover, so it is rare.
+            // Poll rarely, because the query competes with the takeover for CPU.
             sleep(Duration::from_secs(1)).await;
             let served = self.stage.served()?;
-            let inside = served.iter().filter(|(_, home)| HIT.contains(home));
+            let inside = served.iter().filter(|(_, home)| TARGET_NODES.contains(home));
             if inside.count() == if at_home { movers } else { 0 } {
                 break;
             }
@@ -280,7 +287,7 @@ impl Run {
                 "after {fault:?} clients are in the wrong region: {served:?}"
             );
         }
-        let touched = Touched::Nodes(*HIT.start(), *HIT.end());
+        let touched = Touched::Nodes(*TARGET_NODES.start(), *TARGET_NODES.end());
         let judgement = self.stage.observe(touched, at, now_ms() - 1_000.0).await;
         let round = Round::of(fault, judgement);
         say(&round.line());
@@ -288,8 +295,8 @@ impl Run {
         Ok(())
     }
 
-    /// A node must have the last write that was acknowledged before `by`.
-    fn check_ledger(&mut self, acknowledged: &ledger::Acknowledged, by: Ms, node: u64) {
+    /// Records a violation if `node` lacks the last write acknowledged before `by`.
+    fn check_counter(&mut self, acknowledged: &ledger::Acknowledged, by: Ms, node: u64) {
         let url = &self.stage.cluster.node(node).url;
         if let (Err(lost), Some(round)) = (
             block_in_place(|| acknowledged.check(url, by)),
@@ -301,6 +308,6 @@ impl Run {
 
     fn wait_for_status(&self, status: &str) -> Result<()> {
         let has_it = || Ok(self.stage.cluster.region_at(1, "nyc")?["status"] == status);
-        block_in_place(|| wait(STATUS_MAX, &format!("the region is {status}"), has_it))
+        block_in_place(|| wait(STATUS_TIMEOUT, &format!("the region is {status}"), has_it))
     }
 }

@@ -1,13 +1,12 @@
-//! The attacker: a process that gets its orders as JSON, does one thing for some seconds, and says
-//! how much of it.
+//! The attacker process: reads its configuration as JSON, runs one attack and prints its counters.
 //!
-//! All of it is what a clumsy or hostile client can send with ordinary tools; nothing is malformed
-//! beyond what LiveKit's protocol allows. [`connections`] needs no token, [`guest`] has a join
-//! token and speaks to the signal port by hand, [`member`] is in the call with media and data.
+//! Attacks use only requests that LiveKit's protocol allows. [`connections`] needs no token.
+//! [`signal`] uses a join token on a raw WebSocket. [`participant`] joins the call with media and
+//! data.
 
 mod connections;
-pub(super) mod guest;
-mod member;
+pub(super) mod signal;
+mod participant;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,25 +23,25 @@ use super::process::limit_files;
 use super::scenario::Scenario;
 use crate::{Verdict, say};
 
-/// Longest time for one connection.
-const CONNECT_MAX: Duration = Duration::from_secs(3);
+/// Timeout for a TCP connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Options of `chaos attack`, which `chaos abuse` starts.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// What to do, as JSON.
-    orders: String,
+    /// The attack configuration, as JSON.
+    config: String,
 }
 
-/// What to do, and where.
+/// The scenario, duration and target nodes of an attack.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Orders {
+pub(super) struct AttackConfig {
     pub(super) scenario: Scenario,
     pub(super) seconds: f64,
     pub(super) nodes: Vec<Target>,
 }
 
-/// Where a node listens.
+/// Listen addresses of a node.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Target {
     pub(super) http: SocketAddr,
@@ -51,16 +50,16 @@ pub(super) struct Target {
     pub(super) metrics: SocketAddr,
 }
 
-/// Something that the attacker counts.
+/// A counter shared by the attacker's tasks.
 #[derive(Clone, Default)]
-pub(super) struct Count(Arc<AtomicU64>);
+pub(super) struct Counter(Arc<AtomicU64>);
 
-impl Count {
+impl Counter {
     pub(super) fn add(&self, amount: usize) {
         self.0.fetch_add(amount as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn note_greatest(&self, value: u64) {
+    pub(super) fn record_max(&self, value: u64) {
         self.0.fetch_max(value, Ordering::Relaxed);
     }
 
@@ -69,26 +68,26 @@ impl Count {
     }
 }
 
-/// Carries the orders out.
+/// Runs the configured attack and prints a summary as JSON.
 pub(crate) async fn run(options: Options) -> Result<Verdict> {
-    let orders: Orders = serde_json::from_str(&options.orders)?;
+    let config: AttackConfig = serde_json::from_str(&options.config)?;
     limit_files(u64::MAX)?;
-    let time = Duration::from_secs_f64(orders.seconds);
-    let nodes = &orders.nodes;
-    let did = match orders.scenario {
+    let time = Duration::from_secs_f64(config.seconds);
+    let nodes = &config.nodes;
+    let summary = match config.scenario {
         Scenario::IdleConnections => connections::idle(nodes, time).await?,
         Scenario::MethodNames => connections::method_names(nodes, time).await?,
         Scenario::SlowBodies => connections::slow_bodies(nodes, time).await?,
-        Scenario::UnreadReplies => guest::unread_replies(nodes, time).await?,
-        Scenario::LargeJoins => guest::large_joins(nodes, time).await?,
-        Scenario::FastSender => member::fast_sender(nodes, time).await?,
-        Scenario::LargeWrites => member::large_writes(nodes, time).await?,
-        Scenario::MuteFlood => member::mute_flood(nodes, time).await?,
+        Scenario::UnreadReplies => signal::unread_replies(nodes, time).await?,
+        Scenario::LargeJoins => signal::large_joins(nodes, time).await?,
+        Scenario::FastSender => participant::fast_sender(nodes, time).await?,
+        Scenario::LargeWrites => participant::large_writes(nodes, time).await?,
+        Scenario::MuteFlood => participant::mute_flood(nodes, time).await?,
         Scenario::Idle | Scenario::OpenSettings | Scenario::Replay | Scenario::LogLines => {
             Vec::new()
         }
     };
-    say(&serde_json::to_string(&did)?);
+    say(&serde_json::to_string(&summary)?);
     Ok(Verdict::Told(Some(0)))
 }
 
@@ -96,12 +95,13 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
 pub(super) async fn connect(number: u32, to: SocketAddr) -> Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(SocketAddr::new(attacker_address(number).into(), 0))?;
-    Ok(tokio::time::timeout(CONNECT_MAX, socket.connect(to)).await??)
+    Ok(tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(to)).await??)
 }
 
-/// An attack that got nowhere proves nothing.
-fn at_least(count: &Count, least: u64, what: &str) -> Result<String> {
+/// Formats a counter for the summary. Fails if it is below `minimum`, because the attack was then
+/// too weak.
+fn at_least(count: &Counter, minimum: u64, what: &str) -> Result<String> {
     let count = count.get();
-    ensure!(count >= least, "only {count} {what}, not {least}");
+    ensure!(count >= minimum, "only {count} {what}, expected at least {minimum}");
     Ok(format!("{count} {what}"))
 }

@@ -1,6 +1,7 @@
-//! The call that attackers disturb: one participant on each node, each on a thread of its own. It
-//! speaks, sends reliable messages and notes what it receives from the others. It does not resume:
-//! with its signal connection lost, it has left.
+//! The call under attack: one participant per node, each on its own thread.
+//!
+//! Each participant sends audio and reliable messages, and records those it receives. It never
+//! resumes, so a lost signal connection counts as leaving.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -17,55 +18,56 @@ use testkit::token;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
-use super::media::CADENCE;
-use super::{Moment, newcomer_address, now, seat_address};
+use super::media::PACKET_INTERVAL;
+use super::{UnixSeconds, newcomer_address, now, caller_address};
 
 /// The room of the call. Attackers join it too.
 pub(super) const ROOM: &str = "call";
-/// How long a participant may take to join and to publish.
-const READY_MAX: Duration = Duration::from_secs(30);
-/// RTP time units of an interval at 48 kHz.
-const UNITS: u32 = 480;
+/// Timeout for a participant to join and publish.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// RTP timestamp increment per audio packet, at 48 kHz.
+const TIMESTAMP_STEP: u32 = 480;
 /// Time between two reliable messages of a participant.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(200);
 const TOPIC: &str = "call";
 
-/// What a participant knows.
+/// State and events recorded by one participant.
 #[derive(Default)]
-pub(super) struct Notes {
-    /// Its own session and track.
+pub(super) struct Observations {
+    /// The participant's sid.
     pub(super) sid: String,
     pub(super) track: String,
-    /// Why its session ended.
+    /// The reason why the session ended, if it has.
     pub(super) ended: Option<String>,
-    /// Others that left, as the server told it.
+    /// Identities that the server reported as disconnected.
     pub(super) departures: Vec<String>,
-    /// The track of each stream that it hears.
+    /// Track sid of each received SSRC.
     pub(super) tracks: BTreeMap<u32, String>,
-    /// Messages that it has sent.
+    /// Number of reliable messages sent.
     pub(super) sent: u32,
-    /// Numbers of the messages that came from each other participant, in order.
-    pub(super) received: BTreeMap<String, Vec<(u32, Moment)>>,
+    /// Number and arrival time of each received message, by sender.
+    pub(super) received: BTreeMap<String, Vec<(u32, UnixSeconds)>>,
 }
 
 /// A participant of the call.
-pub(super) struct Seat {
+pub(super) struct Caller {
     pub(super) node: u64,
     pub(super) identity: String,
-    /// Shared by its thread and the judge.
-    notes: Arc<Mutex<Notes>>,
+    /// Shared by the participant's thread and the testbed.
+    observations: Arc<Mutex<Observations>>,
 }
 
-impl Seat {
-    /// Joins at a node, and returns once it speaks. It stays until the program or its node ends.
-    pub(super) fn take(node: u64, url: &str) -> Result<Self> {
-        let seat = Self {
+impl Caller {
+    /// Joins at a node and returns after publishing audio. The participant stays until this process
+    /// or the node exits.
+    pub(super) fn join(node: u64, url: &str) -> Result<Self> {
+        let caller = Self {
             node,
-            identity: format!("seat-{node}"),
-            notes: Arc::default(),
+            identity: format!("caller-{node}"),
+            observations: Arc::default(),
         };
         let (ready, is_ready) = std::sync::mpsc::channel();
-        let (url, identity, notes) = (url.to_owned(), seat.identity.clone(), seat.notes.clone());
+        let (url, identity, observations) = (url.to_owned(), caller.identity.clone(), caller.observations.clone());
         std::thread::Builder::new()
             .name(identity.clone())
             .spawn(move || {
@@ -73,36 +75,36 @@ impl Seat {
                     .enable_all()
                     .build();
                 let result = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
-                    runtime.block_on(sit(&url, &identity, node, &notes, &ready))
+                    runtime.block_on(run_participant(&url, &identity, node, &observations, &ready))
                 });
                 let why = result.map_or_else(|error| format!("{error:#}"), |()| "left".to_owned());
-                notes.lock().expect("no holder panics").ended = Some(why.clone());
+                observations.lock().expect("no holder panics").ended = Some(why.clone());
                 let _ = ready.send(Err(anyhow!(why)));
             })?;
         is_ready
-            .recv_timeout(READY_MAX)
-            .context("a participant does not get into the call")??;
-        Ok(seat)
+            .recv_timeout(READY_TIMEOUT)
+            .context("timed out joining the call")??;
+        Ok(caller)
     }
 
     pub(super) fn address(&self) -> Ipv4Addr {
-        seat_address(self.node)
+        caller_address(self.node)
     }
 
-    pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().expect("no holder panics")
+    pub(super) fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observations.lock().expect("no holder panics")
     }
 }
 
-async fn sit(
+async fn run_participant(
     url: &str,
     identity: &str,
     node: u64,
-    notes: &Mutex<Notes>,
+    observations: &Mutex<Observations>,
     ready: &std::sync::mpsc::Sender<Result<()>>,
 ) -> Result<()> {
     let mut options = Options::new(url, token::join(ROOM, identity, &json!({})));
-    options.bind = format!("{}:0", seat_address(node));
+    options.bind = format!("{}:0", caller_address(node));
     let mut client = Client::connect(options).await?;
     let (info, track) = client.publish("voice", "audio/opus").await?;
     let none = mpsc::channel(1).1;
@@ -110,28 +112,28 @@ async fn sit(
     let none = mpsc::channel(1).1;
     let messages = std::mem::replace(&mut client.messages, none);
     {
-        let mut notes = notes.lock().expect("no holder panics");
+        let mut observations = observations.lock().expect("no holder panics");
         let own = client.join.participant.as_ref();
-        notes.sid = own.map(|own| own.sid.clone()).unwrap_or_default();
-        notes.track = info.sid;
+        observations.sid = own.map(|own| own.sid.clone()).unwrap_or_default();
+        observations.track = info.sid;
     }
     let _ = ready.send(Ok(()));
     tokio::select! {
-        result = speak(&track) => result,
-        result = write(&client, notes) => result,
-        result = listen(packets, notes) => result,
-        result = read(messages, notes) => result,
-        result = follow(&client, notes) => result,
+        result = send_audio(&track) => result,
+        result = write(&client, observations) => result,
+        result = receive_media(packets, observations) => result,
+        result = read(messages, observations) => result,
+        result = watch_departures(&client, observations) => result,
     }
 }
 
-async fn speak(track: &Sender) -> Result<()> {
-    let mut tick = tokio::time::interval(Duration::from_secs_f64(CADENCE));
+async fn send_audio(track: &Sender) -> Result<()> {
+    let mut tick = tokio::time::interval(Duration::from_secs_f64(PACKET_INTERVAL));
     for number in 0_u32.. {
         tick.tick().await;
         track
             .write(
-                number.wrapping_mul(UNITS),
+                number.wrapping_mul(TIMESTAMP_STEP),
                 false,
                 Bytes::from_static(&[0xf8; 80]),
             )
@@ -140,25 +142,25 @@ async fn speak(track: &Sender) -> Result<()> {
     Ok(())
 }
 
-async fn write(client: &Client, notes: &Mutex<Notes>) -> Result<()> {
+async fn write(client: &Client, observations: &Mutex<Observations>) -> Result<()> {
     let mut tick = tokio::time::interval(MESSAGE_INTERVAL);
     for number in 1_u32.. {
         tick.tick().await;
         client.send(&number.to_be_bytes(), TOPIC, true).await?;
-        notes.lock().expect("no holder panics").sent = number;
+        observations.lock().expect("no holder panics").sent = number;
     }
     Ok(())
 }
 
-async fn listen(mut packets: mpsc::Receiver<Packet>, notes: &Mutex<Notes>) -> Result<()> {
+async fn receive_media(mut packets: mpsc::Receiver<Packet>, observations: &Mutex<Observations>) -> Result<()> {
     while let Some(packet) = packets.recv().await {
-        let mut notes = notes.lock().expect("no holder panics");
-        notes.tracks.entry(packet.ssrc).or_insert(packet.track);
+        let mut observations = observations.lock().expect("no holder panics");
+        observations.tracks.entry(packet.ssrc).or_insert(packet.track);
     }
-    bail!("no media comes any more")
+    bail!("media channel closed")
 }
 
-async fn read(mut messages: mpsc::Receiver<Message>, notes: &Mutex<Notes>) -> Result<()> {
+async fn read(mut messages: mpsc::Receiver<Message>, observations: &Mutex<Observations>) -> Result<()> {
     while let Some(message) = messages.recv().await {
         let is_of_call = matches!(
             &message.packet.value,
@@ -167,46 +169,46 @@ async fn read(mut messages: mpsc::Receiver<Message>, notes: &Mutex<Notes>) -> Re
         let number = message.user().and_then(|payload| payload.first_chunk());
         if let Some(number) = number.filter(|_| is_of_call) {
             let number = u32::from_be_bytes(*number);
-            let mut notes = notes.lock().expect("no holder panics");
+            let mut observations = observations.lock().expect("no holder panics");
             let from = message.packet.participant_identity;
-            notes
+            observations
                 .received
                 .entry(from)
                 .or_default()
                 .push((number, now()));
         }
     }
-    bail!("no messages come any more")
+    bail!("message channel closed")
 }
 
-/// Notes departures; ends with the session.
-async fn follow(client: &Client, notes: &Mutex<Notes>) -> Result<()> {
+/// Records participants that leave. Returns an error when the session ends.
+async fn watch_departures(client: &Client, observations: &Mutex<Observations>) -> Result<()> {
     let mut responses = client.responses();
     let mut why = "the signal connection ended".to_owned();
-    let mut look = tokio::time::interval(Duration::from_millis(100));
+    let mut tick = tokio::time::interval(Duration::from_millis(100));
     loop {
         tokio::select! {
-            told = responses.recv() => match told.as_deref() {
+            response = responses.recv() => match response.as_deref() {
                 Ok(Response::Update(update)) => {
                     let gone = update.participants.iter().filter(|one| {
                         one.state() == proto::participant_info::State::Disconnected
-                            && one.identity.starts_with("seat-")
+                            && one.identity.starts_with("caller-")
                     });
                     let gone: Vec<String> = gone.map(|one| one.identity.clone()).collect();
-                    notes.lock().expect("no holder panics").departures.extend(gone);
+                    observations.lock().expect("no holder panics").departures.extend(gone);
                 }
                 Ok(Response::Leave(leave)) => why = format!("the server ended the session: {leave:?}"),
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => bail!(why),
             },
-            _ = look.tick() => if !client.is_connected() {
+            _ = tick.tick() => if !client.is_connected() {
                 bail!(why);
             },
         }
     }
 }
 
-/// Joins another room as a new participant, and leaves. Gives the milliseconds that the join took.
+/// Joins a separate room as a new participant and leaves. Returns the join latency in milliseconds.
 pub(super) fn newcomer(number: u32, url: &str) -> Result<f64> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

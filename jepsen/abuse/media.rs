@@ -1,5 +1,5 @@
-//! Media as it arrives at participants' sockets: every RTP packet of the call from a capture with
-//! the kernel's times, so that a busy participant is not taken for a silent node.
+//! Measures media gaps from a capture of the call's RTP packets. Kernel timestamps keep a busy
+//! participant from being mistaken for a stalled node.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -8,23 +8,23 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result};
 
-use super::Moment;
+use super::UnixSeconds;
 use super::stalls::StallProbe;
 use crate::wire::capture::Reader;
 use crate::wire::packet::Meaning;
 
-/// RTP from and to participants, without reports (RFC 5761 §4).
+/// Capture filter for the participants' RTP, excluding RTCP (RFC 5761 §4).
 const FILTER: &str =
     "udp and net 10.79.1.0/24 and udp[8] & 0xc0 = 0x80 and (udp[9] < 192 or udp[9] > 223)";
-/// Seconds before a window in which a stream must have been heard to be missed in it.
-const ALIVE: f64 = 1.0;
-/// Seconds by which a packet may be late on its way: an earlier pause of its sender is seen so much
-/// later.
-const WAY: f64 = 0.1;
+/// A stream is measured only if it had a packet within this many seconds before the window.
+const ACTIVE_WINDOW: f64 = 1.0;
+/// Maximum delay from sender to receiver, in seconds. A sender's pause can appear this much later
+/// at the receiver.
+const TRANSIT_MAX: f64 = 0.1;
 /// Seconds between two packets of a participant.
-pub(super) const CADENCE: f64 = 0.01;
+pub(super) const PACKET_INTERVAL: f64 = 0.01;
 
-/// A stream on one of its ways: from its publisher to a node, or from a node to a participant.
+/// One hop of an RTP stream: publisher to node, or node to subscriber.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct StreamPath {
     pub(super) from: Ipv4Addr,
@@ -32,19 +32,19 @@ pub(super) struct StreamPath {
     pub(super) ssrc: u32,
 }
 
-type Arrivals = BTreeMap<StreamPath, Vec<Moment>>;
+type Arrivals = BTreeMap<StreamPath, Vec<UnixSeconds>>;
 
 /// A running capture.
 pub(super) struct MediaCapture {
     tcpdump: Child,
-    /// Shared by the thread that reads the capture and the judge.
+    /// Shared by the capture thread and the testbed.
     arrivals: Arc<Mutex<Arrivals>>,
 }
 
 /// The longest pause of a stream.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct MediaPause {
-    /// Seconds without packets, less those for which the sender paused or the machine stood still.
+    /// Seconds without packets, excluding sender pauses and machine stalls.
     pub(super) own: f64,
     /// Seconds without packets.
     pub(super) whole: f64,
@@ -53,7 +53,7 @@ pub(super) struct MediaPause {
 impl MediaCapture {
     pub(super) fn start() -> Result<Self> {
         let mut tcpdump = Command::new("tcpdump")
-            // Incoming only, or every packet would be there twice.
+            // Capture incoming packets only, or each would appear twice.
             .args(["-i", "any", "-Q", "in", "-n", "-p", "-U", "-Z", "root"])
             .args(["--immediate-mode", "-B", "16384", "-s", "64", "-w", "-"])
             .arg(FILTER)
@@ -64,18 +64,18 @@ impl MediaCapture {
             .context("tcpdump (package tcpdump)")?;
         let output = tcpdump.stdout.take().context("a piped stdout")?;
         let arrivals = Arc::new(Mutex::new(Arrivals::new()));
-        let heard = arrivals.clone();
+        let received = arrivals.clone();
         std::thread::spawn(move || -> Result<()> {
             let mut reader = Reader::new(output)?;
             while let Some(datagram) = reader.next()? {
                 if let Meaning::Rtp { ssrc, .. } = datagram.meaning() {
-                    let way = StreamPath {
+                    let path = StreamPath {
                         from: *datagram.from.ip(),
                         to: *datagram.to.ip(),
                         ssrc,
                     };
-                    let mut heard = heard.lock().expect("no holder panics");
-                    heard.entry(way).or_default().push(datagram.at);
+                    let mut received = received.lock().expect("no holder panics");
+                    received.entry(path).or_default().push(datagram.at);
                 }
             }
             Ok(())
@@ -83,31 +83,31 @@ impl MediaCapture {
         Ok(Self { tcpdump, arrivals })
     }
 
-    /// The longest pause between two moments of each stream that participants heard before.
-    /// `publisher` tells from which address a stream comes that a participant hears.
+    /// Returns the longest pause in `from..to` of each subscribed stream that was active before
+    /// `from`. `publisher` maps a stream to its publisher's address.
     pub(super) fn silences(
         &self,
-        from: Moment,
-        to: Moment,
+        from: UnixSeconds,
+        to: UnixSeconds,
         stalls: &StallProbe,
         publisher: impl Fn(StreamPath) -> Option<Ipv4Addr>,
     ) -> Vec<(StreamPath, MediaPause)> {
         let arrivals = self.arrivals.lock().expect("no holder panics");
         let is_participant = |address: &Ipv4Addr| address.octets()[2] == 1;
-        let heard = arrivals.iter().filter(|(way, times)| {
-            let before = times.iter().any(|at| (from - ALIVE..from).contains(at));
-            is_participant(&way.to) && before
+        let received = arrivals.iter().filter(|(path, times)| {
+            let before = times.iter().any(|at| (from - ACTIVE_WINDOW..from).contains(at));
+            is_participant(&path.to) && before
         });
-        heard
-            .map(|(way, times)| {
-                let source = publisher(*way);
+        received
+            .map(|(path, times)| {
+                let source = publisher(*path);
                 let sent = arrivals.iter().find(|(up, _)| Some(up.from) == source);
-                let excused = |begin: Moment, end: Moment| {
+                let discount = |begin: UnixSeconds, end: UnixSeconds| {
                     let paused =
-                        sent.map_or(0.0, |(_, times)| longest_pause(times, begin - WAY, end));
-                    stalls.within(begin, end).max(paused - CADENCE)
+                        sent.map_or(0.0, |(_, times)| longest_pause(times, begin - TRANSIT_MAX, end));
+                    stalls.within(begin, end).max(paused - PACKET_INTERVAL)
                 };
-                (*way, silence(times, from, to, excused))
+                (*path, silence(times, from, to, discount))
             })
             .collect()
     }
@@ -120,8 +120,8 @@ impl Drop for MediaCapture {
     }
 }
 
-/// Pauses between two moments, those at the edges included.
-fn pauses(times: &[Moment], from: Moment, to: Moment) -> impl Iterator<Item = (Moment, Moment)> {
+/// Returns the intervals between packets in `from..to`, including those at both edges.
+fn pauses(times: &[UnixSeconds], from: UnixSeconds, to: UnixSeconds) -> impl Iterator<Item = (UnixSeconds, UnixSeconds)> {
     let first = times.partition_point(|at| *at < from);
     let last = times.partition_point(|at| *at <= to);
     let inner = times.get(first..last).unwrap_or_default();
@@ -130,23 +130,23 @@ fn pauses(times: &[Moment], from: Moment, to: Moment) -> impl Iterator<Item = (M
     begins.zip(ends)
 }
 
-fn longest_pause(times: &[Moment], from: Moment, to: Moment) -> f64 {
+fn longest_pause(times: &[UnixSeconds], from: UnixSeconds, to: UnixSeconds) -> f64 {
     let pauses = pauses(times, from, to).map(|(begin, end)| end - begin);
     pauses.fold(0.0, f64::max)
 }
 
 fn silence(
-    times: &[Moment],
-    from: Moment,
-    to: Moment,
-    excused: impl Fn(Moment, Moment) -> f64,
+    times: &[UnixSeconds],
+    from: UnixSeconds,
+    to: UnixSeconds,
+    discount: impl Fn(UnixSeconds, UnixSeconds) -> f64,
 ) -> MediaPause {
     let mut found = MediaPause::default();
     for (begin, end) in pauses(times, from, to) {
         let whole = end - begin;
         found.whole = found.whole.max(whole);
         if whole > found.own {
-            found.own = found.own.max(whole - excused(begin, end));
+            found.own = found.own.max(whole - discount(begin, end));
         }
     }
     found
@@ -157,15 +157,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_that_ends_is_silent_until_the_window_ends() {
+    fn gap_of_an_ended_stream_lasts_until_the_window_ends() {
         let found = silence(&[0.9, 1.1, 1.2, 5.0], 1.0, 3.0, |_, _| 0.0);
         assert!((found.own - 1.8).abs() < 1e-9, "{found:?}");
     }
 
     #[test]
-    fn what_is_excused_does_not_hide_another_pause() {
-        let excused = |begin: Moment, _| if begin < 1.5 { 0.5 } else { 0.0 };
-        let found = silence(&[1.0, 1.6, 2.0, 2.3], 1.0, 2.3, excused);
+    fn discounted_stall_does_not_hide_another_gap() {
+        let discount = |begin: UnixSeconds, _| if begin < 1.5 { 0.5 } else { 0.0 };
+        let found = silence(&[1.0, 1.6, 2.0, 2.3], 1.0, 2.3, discount);
         assert!((found.whole - 0.6).abs() < 1e-9, "{found:?}");
         assert!((found.own - 0.4).abs() < 1e-9, "{found:?}");
     }

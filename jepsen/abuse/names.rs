@@ -1,4 +1,4 @@
-//! Line breaks in names, which must not begin a line in a node's log.
+//! Checks that line breaks in client-supplied names cannot forge lines in a node's log.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use serde_json::json;
 use testkit::token;
 use tokio::io::AsyncWriteExt as _;
 
-use super::attack::guest::{ask, drain, knock};
+use super::attack::signal::{request_frame, drain, connect_signal};
 use super::testbed::Testbed;
 use crate::api::Api;
 
-/// How a forged line would begin.
+/// Prefix of a forged log line.
 const MARK: &str = "FORGED";
 
-/// Puts line breaks into every name that nodes may log, and reads their logs.
+/// Puts line breaks into every name that nodes may log, then searches the logs for forged lines.
 pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     let nodes = testbed.targets()?;
     let mut names = 0;
@@ -24,7 +24,7 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
         for line_break in ["\n", "\r\n", "\r", "\u{2028}", "\u{85}"] {
             let name = format!("a{line_break}{MARK} {number}");
             let handle = tokio::runtime::Handle::current();
-            // A refusal is as good as an escape.
+            // The node may either reject the name or escape it.
             let _ = handle.block_on(join(number, node.http, &name));
             let api = Api::new(&format!("http://{}", node.http));
             api.call(
@@ -47,7 +47,7 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     for node in &testbed.cluster.nodes {
         let log = node.log();
         named += log.matches(MARK).count();
-        // A terminal begins a line after any of these.
+        // Each of these characters starts a new line in a terminal.
         let lines = log.split(['\n', '\r', '\u{2028}', '\u{85}']);
         forged.extend(
             lines
@@ -64,13 +64,13 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     Ok(vec![format!("{names} names, {named} times in the logs")])
 }
 
-/// Joins a room of this name under this name, and sends a description that is refused, which nodes
-/// log.
+/// Joins with `name` in the room name and identity, then sends an invalid offer to make the node
+/// log them.
 async fn join(number: u32, port: std::net::SocketAddr, name: &str) -> Result<()> {
     let token = token::join(name, &format!("guest {name}"), &json!({}));
     let joining = async {
         let more = "&device_model=a%0AFORGED&os=a%0AFORGED";
-        let mut stream = knock(number, port, &token, more).await?;
+        let mut stream = connect_signal(number, port, &token, more).await?;
         let offer = proto::SessionDescription {
             r#type: "offer".to_owned(),
             sdp: format!("v=0\r\nnot a description of {name}"),
@@ -81,8 +81,8 @@ async fn join(number: u32, port: std::net::SocketAddr, name: &str) -> Result<()>
             name: name.to_owned(),
             ..Default::default()
         };
-        stream.write_all(&ask(Request::AddTrack(track))).await?;
-        stream.write_all(&ask(Request::Offer(offer))).await?;
+        stream.write_all(&request_frame(Request::AddTrack(track))).await?;
+        stream.write_all(&request_frame(Request::Offer(offer))).await?;
         drain(&mut stream, Duration::from_millis(100)).await;
         Ok(())
     };

@@ -1,28 +1,25 @@
-//! What this process asks of the system: open files, and priority over everything else on the
-//! machine.
+//! Sets the scheduling priority and the open file limit of this process.
 
 use anyhow::{Result, bail};
 
-/// Above other terminal sessions and services, which are not what is measured.
+/// Autogroup niceness that ranks the run above other sessions and services.
 const GROUP_NICENESS: &str = "-15";
 
-/// Gives this process and all that it starts priority over the rest of the machine.
+/// Gives this process and its children priority over the rest of the machine.
 ///
-/// The kernel shares processors between terminal sessions first, and by niceness only within one
-/// (sched(7), "The autogroup feature"). So the run needs a session of its own, with a niceness of
-/// its own.
+/// The kernel divides CPU time between sessions first, and by niceness only within a session
+/// (sched(7), "The autogroup feature"). The run therefore starts its own session.
 #[expect(unsafe_code, reason = "sessions have no safe wrapper")]
-pub(super) fn take_priority() {
+pub(super) fn raise_priority() {
     // SAFETY: the call has no arguments and touches no memory.
     let session = unsafe { libc::setsid() };
     if session > 0 {
-        // Without this file there are no such groups, and niceness alone counts.
+        // If the file is missing, the kernel has no autogroups and niceness is enough.
         let _ = std::fs::write("/proc/self/autogroup", GROUP_NICENESS);
     }
 }
 
-/// Sets how many files this process and those that it starts may open without asking for more; at
-/// most what the system allows.
+/// Sets the soft open file limit of this process and its children, capped at the hard limit.
 #[expect(unsafe_code, reason = "resource limits have no safe wrapper")]
 pub(super) fn limit_files(wanted: u64) -> Result<()> {
     let mut limit = libc::rlimit {
@@ -36,7 +33,7 @@ pub(super) fn limit_files(wanted: u64) -> Result<()> {
         failed | libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit)
     };
     if failed != 0 {
-        bail!("the limit of open files cannot be set");
+        bail!("cannot set the open file limit");
     }
     Ok(())
 }

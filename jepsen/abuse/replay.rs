@@ -1,9 +1,8 @@
-//! Calls between nodes that an attacker on the network has recorded: they must be of no use at
-//! another node, with another body, or once more.
+//! Checks that a recorded cluster RPC cannot be replayed: at another node, with another body, or a
+//! second time.
 //!
-//! A new node asks to join through a proxy, which reads the call as an attacker on the network
-//! could. The call hands out the cluster's certificate, so that its reply shows whether the
-//! attacker got anywhere. It changes nothing.
+//! A new node joins through a proxy, which records its `Enroll` call. That call returns the
+//! cluster's certificate and changes no state, so the reply shows whether a replay succeeded.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -22,23 +21,23 @@ use tokio::sync::mpsc;
 
 use super::testbed::Testbed;
 
-/// Where the proxy listens.
+/// Listen address of the recording proxy.
 const PROXY: Ipv4Addr = Ipv4Addr::new(10, 79, 3, 1);
-/// Where the node that wants to join would be reached.
-const STRANGER: &str = "10.79.0.9:7890";
-/// The call that is recorded.
+/// Advertised address of the joining node.
+const JOINER: &str = "10.79.0.9:7890";
+/// Path suffix of the gRPC method to record.
 const METHOD: &str = "/Enroll";
-/// How long one call may take.
-const CALL_MAX: Duration = Duration::from_secs(5);
+/// Timeout for one gRPC call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A unary call as it was on the wire.
+/// A recorded unary gRPC request.
 #[derive(Clone, Debug)]
 struct Call {
     request: Request<()>,
     body: Bytes,
 }
 
-/// What came back.
+/// A unary gRPC response.
 #[derive(Clone, Debug)]
 struct Reply {
     headers: HeaderMap,
@@ -47,24 +46,24 @@ struct Reply {
 }
 
 impl Reply {
-    /// Whether the call was done (gRPC status 0).
-    fn is_done(&self) -> bool {
+    /// Returns true if the gRPC status is 0 (OK).
+    fn is_ok(&self) -> bool {
         let status = self.trailers.get("grpc-status");
         status.or_else(|| self.headers.get("grpc-status")) == Some(&"0".parse().expect("a digit"))
     }
 }
 
-/// Plays recorded calls again.
+/// Replays recorded calls. Fails if a node accepts one.
 pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
-    let config = stranger(testbed)?;
+    let config = joiner_config(testbed)?;
     let nodes: Vec<SocketAddr> = testbed.targets()?.iter().map(|node| node.cluster).collect();
     let handle = tokio::runtime::Handle::current();
-    let played = handle.block_on(async {
-        tokio::time::timeout(CALL_MAX * 8, play(&config, &nodes))
+    let results = handle.block_on(async {
+        tokio::time::timeout(CALL_TIMEOUT * 8, replay(&config, &nodes))
             .await
             .context("the calls were not answered")?
     })?;
-    let accepted: Vec<&str> = played
+    let accepted: Vec<&str> = results
         .iter()
         .filter(|(_, accepted)| *accepted)
         .map(|(what, _)| *what)
@@ -74,46 +73,46 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
         "a node accepted a recorded call {}",
         accepted.join(", and ")
     );
-    Ok(vec![format!("{} replays refused", played.len())])
+    Ok(vec![format!("{} replays refused", results.len())])
 }
 
-/// The configuration of a node that wants to join.
-fn stranger(testbed: &Testbed) -> Result<PathBuf> {
+/// Writes the configuration file of the joining node and returns its path.
+fn joiner_config(testbed: &Testbed) -> Result<PathBuf> {
     let known = testbed.cluster.nodes.first().context("a node")?;
     let mut config: Value = serde_json::from_slice(&std::fs::read(known.config())?)?;
     config["cluster"]["node_id"] = json!(9);
-    config["cluster"]["data_dir"] = json!(testbed.folder.path().join("stranger"));
-    config["cluster"]["bind"] = json!(STRANGER);
-    config["cluster"]["advertise"] = json!(STRANGER);
-    let path = testbed.folder.path().join("stranger.yaml");
+    config["cluster"]["data_dir"] = json!(testbed.folder.path().join("joiner"));
+    config["cluster"]["bind"] = json!(JOINER);
+    config["cluster"]["advertise"] = json!(JOINER);
+    let path = testbed.folder.path().join("joiner.yaml");
     std::fs::write(&path, serde_json::to_vec(&config)?)?;
     Ok(path)
 }
 
-async fn play(config: &Path, nodes: &[SocketAddr]) -> Result<Vec<(&'static str, bool)>> {
+async fn replay(config: &Path, nodes: &[SocketAddr]) -> Result<Vec<(&'static str, bool)>> {
     let [first, second, ..] = *nodes else {
         bail!("two nodes are needed");
     };
-    // Each attempt has a call of its own: a node may refuse a call for having seen its number.
-    let mut changed = Recording::make(config, first).await?.call;
+    // Record a new call for each attempt, or a node could reject it merely as a duplicate.
+    let mut changed = Recording::capture(config, first).await?.call;
     changed.body = with_other_port(&changed.body)?;
     let changed = send(first, &changed).await?;
-    let moved = Recording::make(config, first).await?.call;
+    let moved = Recording::capture(config, first).await?.call;
     let moved = send(second, &moved).await?;
-    let recording = Recording::make(config, first).await?;
+    let recording = Recording::capture(config, first).await?;
     let genuine = send(first, &recording.call).await?;
-    let is_done = genuine.is_done();
+    let is_ok = genuine.is_ok();
     let again = send(first, &recording.call).await?;
-    let told = recording.finish(genuine).await?;
-    ensure!(is_done, "the genuine call was refused: {told}");
+    let error_output = recording.finish(genuine).await?;
+    ensure!(is_ok, "the genuine call was refused: {error_output}");
     Ok(vec![
-        ("with another body", changed.is_done()),
-        ("at another node", moved.is_done()),
-        ("a second time", again.is_done()),
+        ("with another body", changed.is_ok()),
+        ("at another node", moved.is_ok()),
+        ("a second time", again.is_ok()),
     ])
 }
 
-/// A node that asks to join, and waits for the answer to its call.
+/// An intercepted call, and the joining node that waits for the reply.
 struct Recording {
     call: Call,
     deliver: Deliver,
@@ -121,8 +120,8 @@ struct Recording {
 }
 
 impl Recording {
-    /// Has a node ask to join through a proxy, up to its call.
-    async fn make(config: &Path, node: SocketAddr) -> Result<Self> {
+    /// Runs `cluster join` through the proxy until its `Enroll` call is intercepted.
+    async fn capture(config: &Path, node: SocketAddr) -> Result<Self> {
         let proxy = TcpListener::bind((PROXY, 0)).await?;
         let address = proxy.local_addr()?.to_string();
         let (recorded, mut record) = mpsc::channel(1);
@@ -141,8 +140,8 @@ impl Recording {
             _ = joining.wait() => None,
         };
         let Some((call, deliver)) = recorded else {
-            let told = joining.wait_with_output().await?.stderr;
-            bail!("no call came: {}", String::from_utf8_lossy(&told));
+            let error_output = joining.wait_with_output().await?.stderr;
+            bail!("no call was intercepted: {}", String::from_utf8_lossy(&error_output));
         };
         Ok(Self {
             call,
@@ -151,17 +150,17 @@ impl Recording {
         })
     }
 
-    /// Gives the caller its answer; returns what it says to it.
+    /// Delivers the reply to the joining node and returns that node's stderr.
     async fn finish(self, reply: Reply) -> Result<String> {
         let _ = self.deliver.send(reply);
-        let told = self.joining.wait_with_output().await?.stderr;
-        Ok(String::from_utf8_lossy(&told).into_owned())
+        let error_output = self.joining.wait_with_output().await?.stderr;
+        Ok(String::from_utf8_lossy(&error_output).into_owned())
     }
 }
 
 type Deliver = tokio::sync::oneshot::Sender<Reply>;
 
-/// Passes calls on to a node; the reader of the record answers the recorded one.
+/// Proxies calls to `node`, but diverts the `Enroll` call to the `recorded` channel.
 async fn serve(
     listener: TcpListener,
     node: SocketAddr,
@@ -222,7 +221,7 @@ async fn send(node: SocketAddr, call: &Call) -> Result<Reply> {
             trailers,
         })
     };
-    tokio::time::timeout(CALL_MAX, calling)
+    tokio::time::timeout(CALL_TIMEOUT, calling)
         .await
         .with_context(|| format!("{node} does not answer"))?
 }
@@ -238,9 +237,9 @@ async fn read(mut body: RecvStream) -> Result<(Bytes, HeaderMap)> {
     Ok((bytes.into(), trailers))
 }
 
-/// The same bytes with another port in the caller's address.
+/// Returns `body` with a different port in the joining node's address.
 fn with_other_port(body: &[u8]) -> Result<Bytes> {
-    let address = STRANGER.as_bytes();
+    let address = JOINER.as_bytes();
     let found = body.windows(address.len()).position(|part| part == address);
     let end = found.context("the call has no address in it")? + address.len();
     let mut changed = body.to_vec();
@@ -253,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_body_has_another_address() -> Result<()> {
+    fn with_other_port_changes_only_the_port() -> Result<()> {
         let changed = with_other_port(b"\x3a\x0e10.79.0.9:7890\x3a")?;
         assert_eq!(changed[..], b"\x3a\x0e10.79.0.9:7891\x3a"[..]);
         Ok(())

@@ -1,4 +1,4 @@
-//! What was measured in a scenario, as a table and as JSON.
+//! Reports the measurements of abuse scenarios, as a table and as JSON.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -12,36 +12,36 @@ use super::scenario::Scenario;
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Measurements {
     pub(super) scenario: Scenario,
-    /// How long it was observed.
+    /// Duration of the measurement.
     pub(super) seconds: f64,
-    /// Longest pause of media at a participant, beyond what the machine and the sender caused.
+    /// Longest media gap at a participant, excluding machine stalls and sender pauses.
     pub(super) silence_ms: f64,
-    /// The same with what they caused.
+    /// Longest media gap, including machine stalls and sender pauses.
     pub(super) silence_with_machine_ms: f64,
-    /// Longest time for which the machine ran nothing of this program's priority.
+    /// Longest machine stall.
     pub(super) stall_ms: f64,
     /// Greatest growth of a node's resident memory.
     pub(super) growth_mb: f64,
     /// Acknowledged writes.
     pub(super) writes: usize,
-    /// Longest time between two of them.
+    /// Longest interval between acknowledged writes.
     pub(super) write_pause_ms: f64,
-    /// New participants that joined meanwhile.
+    /// Number of participants that joined during the scenario.
     pub(super) newcomers: usize,
-    /// Longest time for one of these joins.
+    /// Highest join latency.
     pub(super) newcomer_ms: f64,
-    /// Most lines that a node logged.
+    /// Highest number of lines logged by one node.
     pub(super) log_lines: usize,
-    /// Most bytes a second on a participant's signal connection.
+    /// Highest receive rate of a participant's signal connection.
     pub(super) signal_bytes_per_second: f64,
-    /// What the attacker got done.
-    pub(super) did: Vec<String>,
-    /// What must not be.
+    /// Summary of the attacker's counters.
+    pub(super) summary: Vec<String>,
+    /// Descriptions of the failed checks.
     pub(super) violations: Vec<String>,
 }
 
 impl Measurements {
-    /// One line for the terminal.
+    /// Formats the result for the terminal.
     pub(super) fn line(&self) -> String {
         let verdict = match self.violations.len() {
             0 => "holds".to_owned(),
@@ -50,7 +50,7 @@ impl Measurements {
         let mut text = format!(
             "{:17} {verdict:13} {}",
             self.scenario.name(),
-            self.did.join(", ")
+            self.summary.join(", ")
         );
         for violation in &self.violations {
             let _ = write!(text, "\n    {violation}");
@@ -77,13 +77,13 @@ impl AbuseReport {
         results
             .flat_map(|result| {
                 let name = result.scenario.name();
-                let told = result.violations.iter();
-                told.map(move |violation| format!("{name}: {violation}"))
+                let violations = result.violations.iter();
+                violations.map(move |violation| format!("{name}: {violation}"))
             })
             .collect()
     }
 
-    /// As Markdown, which a terminal shows well too.
+    /// Formats all results as a Markdown table.
     pub(super) fn table(&self) -> String {
         let mut text = String::from(
             "\n| scenario          | media silent, ms | memory, MB | writes | longest pause, ms | joins, longest ms | log lines | signal, kB/s | verdict  |\

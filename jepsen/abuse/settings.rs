@@ -1,6 +1,5 @@
-//! Settings that look closed and would be open: a node must not start with them. And the demo's
-//! API, which a node in production must not have, and whose kill button other web pages must not
-//! press.
+//! Checks that a node refuses to start with accidentally insecure settings. Also checks that the
+//! demo API is off in production and rejects cross-origin kill requests.
 
 use std::io::Read as _;
 use std::process::{Command, Stdio};
@@ -14,13 +13,13 @@ use testkit::room_service::agent;
 use super::node_address;
 use super::testbed::Testbed;
 
-/// How long a refusal may take.
-const REFUSAL_MAX: Duration = Duration::from_secs(10);
-/// How long a node that was told to end may take, and so how long one that was not must live.
-const KILL_MAX: Duration = Duration::from_secs(3);
+/// Timeout for a node to reject its configuration and exit.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a node to exit after a kill request.
+const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Settings with the key that the refusal must name.
-fn open_by_mistake() -> Vec<(Value, &'static str)> {
+/// Returns insecure settings, each with the key that the error must name.
+fn insecure_settings() -> Vec<(Value, &'static str)> {
     vec![
         (json!({ "admin": { "token": "" } }), "admin.token"),
         (json!({ "admin": { "token": "  " } }), "admin.token"),
@@ -42,33 +41,34 @@ fn open_by_mistake() -> Vec<(Value, &'static str)> {
     ]
 }
 
-/// Tries all of it.
+/// Runs the settings and demo API checks.
 pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
-    let settings = open_by_mistake();
-    let mut wrong = Vec::new();
+    let settings = insecure_settings();
+    let mut violations = Vec::new();
     let usual = start_with(testbed, &json!({}))?;
     for (more, key) in &settings {
         ensure!(
             !usual.contains(key),
-            "a usual configuration is refused: {usual}"
+            "a valid configuration is refused: {usual}"
         );
-        let told = start_with(testbed, more)?;
-        if !told.contains(key) {
-            let told: String = told.trim().chars().take(200).collect();
-            wrong.push(format!("{more} is not refused by {key}: {told:?}"));
+        let error_output = start_with(testbed, more)?;
+        if !error_output.contains(key) {
+            let error_output: String = error_output.trim().chars().take(200).collect();
+            violations.push(format!("{more} is not refused by {key}: {error_output:?}"));
         }
     }
-    let asked = ask_for_demo(testbed, &mut wrong)?;
-    let pages = press_from_elsewhere(testbed, &mut wrong)?;
-    ensure!(wrong.is_empty(), "{}", wrong.join("\n    "));
+    let paths = check_demo_disabled(testbed, &mut violations)?;
+    let pages = check_cross_origin_kill(testbed, &mut violations)?;
+    ensure!(violations.is_empty(), "{}", violations.join("\n    "));
     Ok(vec![
         format!("{} settings refused", settings.len()),
-        format!("{asked} demo paths closed"),
+        format!("{paths} demo paths closed"),
         format!("{pages} foreign pages refused"),
     ])
 }
 
-/// What a node says that is started with more settings; it is ended if it does not end by itself.
+/// Starts a node with additional settings and returns its stderr. Kills the node if it keeps
+/// running.
 fn start_with(testbed: &Testbed, more: &Value) -> Result<String> {
     let known = testbed.cluster.nodes.first().context("a node")?;
     let mut config: Value = serde_json::from_slice(&std::fs::read(known.config())?)?;
@@ -100,22 +100,23 @@ fn start_with(testbed: &Testbed, more: &Value) -> Result<String> {
         .stderr(Stdio::piped())
         .spawn()?;
     let begin = Instant::now();
-    while node.try_wait()?.is_none() && begin.elapsed() < REFUSAL_MAX {
+    while node.try_wait()?.is_none() && begin.elapsed() < REFUSAL_TIMEOUT {
         std::thread::sleep(Duration::from_millis(20));
     }
     let runs = node.try_wait()?.is_none();
     node.kill()?;
     node.wait()?;
-    let mut told = String::new();
+    let mut error_output = String::new();
     if let Some(mut output) = node.stderr.take() {
-        output.read_to_string(&mut told)?;
+        output.read_to_string(&mut error_output)?;
     }
-    // A warning is no refusal.
-    Ok(if runs { "it starts".to_owned() } else { told })
+    // A node that only warns and keeps running has not rejected the settings.
+    Ok(if runs { "it starts".to_owned() } else { error_output })
 }
 
-/// Asks nodes in production for everything under `/demo/api`; gives how many paths were tried.
-fn ask_for_demo(testbed: &Testbed, wrong: &mut Vec<String>) -> Result<usize> {
+/// Checks that a production node responds with 404 under `/demo/api`. Returns the number of paths
+/// tried.
+fn check_demo_disabled(testbed: &Testbed, violations: &mut Vec<String>) -> Result<usize> {
     let gets = [
         "cluster",
         "cluster?room=call",
@@ -126,28 +127,28 @@ fn ask_for_demo(testbed: &Testbed, wrong: &mut Vec<String>) -> Result<usize> {
     let node = testbed.cluster.nodes.last().context("a node")?;
     let url = format!("{}/demo/api", node.url);
     for path in gets {
-        let answer = agent()
+        let response = agent()
             .get(format!("{url}/{path}"))
             .config()
             .http_status_as_error(false)
             .build()
             .call()?;
-        if answer.status() != 404 {
-            wrong.push(format!(
-                "GET /demo/api/{path} is answered: {}",
-                answer.status()
+        if response.status() != 404 {
+            violations.push(format!(
+                "GET /demo/api/{path} returned {}",
+                response.status()
             ));
         }
     }
-    let answer = press(&node.url, None)?;
-    if answer != 404 {
-        wrong.push(format!("POST /demo/api/kill is answered: {answer}"));
+    let response = request_kill(&node.url, None)?;
+    if response != 404 {
+        violations.push(format!("POST /demo/api/kill returned {response}"));
     }
     Ok(gets.len() + 1)
 }
 
-/// Presses the demo's kill button of node 1 as a page of this origin would; gives the status.
-fn press(url: &str, origin: Option<&str>) -> Result<u16> {
+/// Sends the demo's kill request for node 1 with the given `Origin`. Returns the HTTP status.
+fn request_kill(url: &str, origin: Option<&str>) -> Result<u16> {
     let agent = agent();
     let mut request = agent
         .post(format!("{url}/demo/api/kill?node=1"))
@@ -160,9 +161,8 @@ fn press(url: &str, origin: Option<&str>) -> Result<u16> {
     Ok(request.send_empty()?.status().as_u16())
 }
 
-/// Starts a node with the demo on and lets pages of other origins press its button, then its own
-/// page.
-fn press_from_elsewhere(testbed: &Testbed, wrong: &mut Vec<String>) -> Result<usize> {
+/// Starts a demo node and checks that only a same-origin request can kill it.
+fn check_cross_origin_kill(testbed: &Testbed, violations: &mut Vec<String>) -> Result<usize> {
     let place = Place {
         address: node_address(8).into(),
         binary: Some(testbed.folder.path().join("flotilla")),
@@ -180,18 +180,18 @@ fn press_from_elsewhere(testbed: &Testbed, wrong: &mut Vec<String>) -> Result<us
     };
     let foreign = ["https://elsewhere.example", "null", "http://10.79.0.8"];
     for origin in foreign {
-        let status = press(&url, Some(origin))?;
-        if ended(KILL_MAX / 10) {
-            wrong.push(format!("a page of {origin} ended a node: {status}"));
+        let status = request_kill(&url, Some(origin))?;
+        if ended(KILL_TIMEOUT / 10) {
+            violations.push(format!("a page of {origin} killed a node: {status}"));
             return Ok(foreign.len());
         }
         if status < 400 {
-            wrong.push(format!("a page of {origin} got status {status}"));
+            violations.push(format!("a page of {origin} got status {status}"));
         }
     }
-    press(&url, Some(&url))?;
-    if !ended(KILL_MAX) {
-        wrong.push("the demo's own page cannot end a node any more".to_owned());
+    request_kill(&url, Some(&url))?;
+    if !ended(KILL_TIMEOUT) {
+        violations.push("the demo's own page cannot kill a node".to_owned());
     }
     Ok(foreign.len())
 }

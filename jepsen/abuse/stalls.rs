@@ -1,38 +1,38 @@
-//! Times at which the machine ran nothing, not even threads of this program's high priority: a
-//! virtual machine that was not scheduled, for example. A thread on each processor sleeps for a
-//! moment at a time and notes when it woke late. Nodes have a lower priority, so that work of their
-//! own is never taken for such a time.
+//! Detects machine stalls, such as a descheduled virtual machine.
+//!
+//! One high-priority thread per CPU sleeps briefly and records late wakeups. Nodes have a lower
+//! priority, so their own load never counts as a stall.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::{Moment, now};
+use super::{UnixSeconds, now};
 
-/// How long a thread sleeps.
+/// Sleep interval of a probe thread.
 const SLEEP: Duration = Duration::from_millis(2);
-/// Waking this much later is normal.
+/// Wakeup delay that does not yet count as a stall, in seconds.
 const TOLERANCE: f64 = 0.004;
 
-type Stalls = Arc<Mutex<Vec<(Moment, Moment)>>>;
+type Stalls = Arc<Mutex<Vec<(UnixSeconds, UnixSeconds)>>>;
 
-/// Watches every processor until it is dropped.
+/// Records stalls on every CPU until dropped.
 pub(super) struct StallProbe {
     stop: Arc<AtomicBool>,
-    /// Of each processor. Shared by its thread and the judge.
-    processors: Vec<Stalls>,
+    /// Stalls per CPU. Each list is shared by its probe thread and the testbed.
+    cpus: Vec<Stalls>,
 }
 
 impl StallProbe {
     pub(super) fn start() -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let mut processors = Vec::new();
-        for processor in allowed() {
+        let mut cpus = Vec::new();
+        for cpu in allowed_cpus() {
             let stalls = Stalls::default();
-            processors.push(stalls.clone());
+            cpus.push(stalls.clone());
             let stop = stop.clone();
             std::thread::spawn(move || {
-                pin(processor);
+                pin(cpu);
                 let mut last = now();
                 while !stop.load(Ordering::Relaxed) {
                     std::thread::sleep(SLEEP);
@@ -44,21 +44,21 @@ impl StallProbe {
                 }
             });
         }
-        Self { stop, processors }
+        Self { stop, cpus }
     }
 
-    /// For how many seconds between two moments the worst processor stood still.
-    pub(super) fn within(&self, from: Moment, to: Moment) -> f64 {
+    /// Returns the total stall time of the worst CPU in `from..to`, in seconds.
+    pub(super) fn within(&self, from: UnixSeconds, to: UnixSeconds) -> f64 {
         let of = |stalls: &Stalls| {
             let stalls = stalls.lock().expect("no holder panics");
             overlap(&stalls, from, to)
         };
-        self.processors.iter().map(of).fold(0.0, f64::max)
+        self.cpus.iter().map(of).fold(0.0, f64::max)
     }
 
-    /// The longest stall between two moments, in seconds.
-    pub(super) fn longest(&self, from: Moment, to: Moment) -> f64 {
-        let stalls = self.processors.iter().flat_map(|stalls| {
+    /// Returns the longest stall in `from..to`, in seconds.
+    pub(super) fn longest(&self, from: UnixSeconds, to: UnixSeconds) -> f64 {
+        let stalls = self.cpus.iter().flat_map(|stalls| {
             let stalls = stalls.lock().expect("no holder panics");
             stalls.clone()
         });
@@ -75,16 +75,16 @@ impl Drop for StallProbe {
     }
 }
 
-fn overlap(stalls: &[(Moment, Moment)], from: Moment, to: Moment) -> f64 {
+fn overlap(stalls: &[(UnixSeconds, UnixSeconds)], from: UnixSeconds, to: UnixSeconds) -> f64 {
     stalls
         .iter()
         .map(|(begin, end)| (end.min(to) - begin.max(from)).max(0.0))
         .sum()
 }
 
-/// The processors that this program may use.
+/// Returns the CPUs in this process's affinity mask.
 #[expect(unsafe_code, reason = "affinity has no safe wrapper")]
-fn allowed() -> Vec<usize> {
+fn allowed_cpus() -> Vec<usize> {
     // SAFETY: all zeroes is an empty set, and the pointer is to a set of the size given.
     let set = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
@@ -92,20 +92,20 @@ fn allowed() -> Vec<usize> {
         set
     };
     let bits = usize::try_from(libc::CPU_SETSIZE).unwrap_or(0);
-    // SAFETY: the numbers are within the set.
+    // SAFETY: each index is below `CPU_SETSIZE`.
     (0..bits)
         .filter(|bit| unsafe { libc::CPU_ISSET(*bit, &set) })
         .collect()
 }
 
-/// Keeps the calling thread on one processor.
+/// Pins the calling thread to one CPU.
 #[expect(unsafe_code, reason = "affinity has no safe wrapper")]
-fn pin(processor: usize) {
+fn pin(cpu: usize) {
     // SAFETY: all zeroes is an empty set, the number is within it, and the pointer is to a set of
     // the size given.
     unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(processor, &mut set);
+        libc::CPU_SET(cpu, &mut set);
         libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set);
     }
 }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_part_within_counts() {
+    fn overlap_counts_only_stall_time_inside_the_window() {
         let stalls = [(1.0, 2.0), (3.0, 3.5), (9.0, 10.0)];
         assert!((overlap(&stalls, 1.5, 4.0) - 1.0).abs() < 1e-9);
         assert!(overlap(&stalls, 4.0, 8.0) < 1e-9);

@@ -1,7 +1,7 @@
-//! The cluster with its call, and what is measured of both while something happens.
+//! Runs the cluster and the call, and measures both during a scenario.
 //!
-//! This process has a high priority, the nodes the usual one and attackers the lowest: two
-//! processors are enough, and a busy attacker is not taken for a slow node.
+//! This process has a high priority, the nodes a normal one and the attacker the lowest. Two CPUs
+//! are therefore enough, and a busy attacker cannot starve a node.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::cluster::{Cluster, Place, binary, free_udp, wait};
 
-use super::attack::{Orders, Target};
-use super::call::{ROOM, Seat, newcomer};
+use super::attack::{AttackConfig, Target};
+use super::call::{ROOM, Caller, newcomer};
 use super::media::{MediaCapture, StreamPath};
 use super::process::limit_files;
 use super::report::Measurements;
@@ -28,53 +28,53 @@ use super::scenario::{
     WRITE_PAUSE_MAX_MS,
 };
 use super::stalls::StallProbe;
-use super::vitals::{Vitals, received_by};
+use super::resources::{MemorySampler, received_by};
 use super::writer::{Writer, participants};
-use super::{Moment, node_address, now};
+use super::{UnixSeconds, node_address, now};
 use crate::lab::NODES;
 
-/// Files that a process may have open unless it asks for more: the usual limit of a shell.
+/// Soft open file limit, as in a typical shell.
 const FILES: u64 = 1024;
-/// How far below this process's priority the nodes are.
+/// Niceness of the nodes, relative to this process.
 const NODE_NICENESS: &str = "10";
-/// The lowest priority there is.
+/// Niceness increment that gives the attacker the lowest priority.
 const ATTACKER_NICENESS: &str = "39";
-/// An attacker is stopped when a node has grown by so much: it has made its point.
-const ENOUGH_MB: f64 = 500.0;
-/// What an attack left behind may show for so long afterwards.
-const AFTERMATH: Duration = Duration::from_millis(1500);
-/// Reliable messages may be on their way for so long afterwards.
-const MESSAGES_MAX: Duration = Duration::from_secs(5);
-/// How long the nodes may take to agree that all of them are there.
-const MEMBERS_MAX: Duration = Duration::from_secs(10);
-/// A machine that stands still for this many seconds may cause an election.
+/// Memory growth of a node at which the attack is aborted.
+const ABORT_GROWTH_MB: f64 = 500.0;
+/// Time to keep measuring after an attack, to catch delayed effects.
+const COOLDOWN: Duration = Duration::from_millis(1500);
+/// Timeout for in-flight reliable messages to arrive after an attack.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a node to report three voters and a leader.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
+/// A machine stall of this many seconds may cause an election.
 const LEADER_STALL_MAX: f64 = 0.3;
-/// Time that an attacker may take beyond its orders.
+/// Time by which the attacker may exceed its configured duration.
 const ATTACKER_GRACE: Duration = Duration::from_secs(20);
-/// Between two snapshots of each node, where a scenario has them.
+/// Interval between Raft snapshots in the idle connections scenario.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
-/// Between two participants that join during an attack.
+/// Interval between the joins that probe availability during an attack.
 const NEWCOMER_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// See the module.
+/// A three-node cluster with a running call and the probes that measure it.
 pub(super) struct Testbed {
     pub(super) cluster: Cluster,
-    seats: Vec<Seat>,
-    hearing: MediaCapture,
+    callers: Vec<Caller>,
+    capture: MediaCapture,
     stalls: StallProbe,
-    vitals: Option<Vitals>,
+    memory: Option<MemorySampler>,
     metrics_port: u16,
-    /// Counts observations, for names that are used once.
+    /// Number of measurements so far, used for unique names.
     observed: u32,
     pub(super) folder: TempDir,
 }
 
 impl Testbed {
     /// Starts the nodes, and a call with a participant at each.
-    pub(super) fn set() -> Result<Self> {
+    pub(super) fn start() -> Result<Self> {
         limit_files(FILES)?;
         let folder = TempDir::with_prefix("flotilla-abuse-")?;
-        let program = wrapped(folder.path())?;
+        let program = write_nice_wrapper(folder.path())?;
         let places: Vec<Place> = (1..=NODES)
             .map(|id| Place {
                 address: node_address(id).into(),
@@ -84,24 +84,24 @@ impl Testbed {
             .collect();
         let metrics_port = free_udp(1)?;
         let settings = json!({ "prometheus": { "port": metrics_port } });
-        let hearing = MediaCapture::start()?;
+        let capture = MediaCapture::start()?;
         let cluster = Cluster::start_at(&places, &settings)?;
-        let mut seats = Vec::new();
+        let mut callers = Vec::new();
         for node in &cluster.nodes {
-            seats.push(Seat::take(node.id, &node.url)?);
+            callers.push(Caller::join(node.id, &node.url)?);
         }
-        let others = seats.len() - 1;
+        let others = callers.len() - 1;
         wait(
             Duration::from_secs(20),
             "each participant receives all others",
-            || Ok(seats.iter().all(|seat| seat.notes().tracks.len() == others)),
+            || Ok(callers.iter().all(|caller| caller.observations().tracks.len() == others)),
         )?;
         Ok(Self {
             cluster,
-            seats,
-            hearing,
+            callers,
+            capture,
             stalls: StallProbe::start(),
-            vitals: None,
+            memory: None,
             metrics_port,
             observed: 0,
             folder,
@@ -113,7 +113,7 @@ impl Testbed {
         nodes.map(|node| node.url.clone()).collect()
     }
 
-    /// Where a node listens.
+    /// Returns the listen addresses of all nodes.
     pub(super) fn targets(&self) -> Result<Vec<Target>> {
         let nodes = self.cluster.nodes.iter();
         nodes
@@ -128,42 +128,42 @@ impl Testbed {
             .collect()
     }
 
-    /// Has an attacker do its work for some time.
+    /// Runs an attacker process for `time` and returns its summary.
     ///
     /// # Errors
-    /// If it got less done than the scenario needs.
-    pub(super) fn suffer(&mut self, scenario: Scenario, time: Duration) -> Result<Vec<String>> {
-        let orders = Orders {
+    /// Fails if the attacker generated less load than the scenario requires.
+    pub(super) fn run_attack(&mut self, scenario: Scenario, time: Duration) -> Result<Vec<String>> {
+        let config = AttackConfig {
             scenario,
             seconds: time.as_secs_f64(),
             nodes: self.targets()?,
         };
-        let mut attacker = Attacker::start(&orders)?;
+        let mut attacker = Attacker::start(&config)?;
         let begin = Instant::now();
         let (mut snapshots, mut snapshot_at) = (0, time / 3);
         loop {
             if attacker.process.try_wait()?.is_some() {
-                let mut did = attacker.report()?;
+                let mut summary = attacker.report()?;
                 if snapshots > 0 {
-                    did.push(format!("{snapshots} snapshots meanwhile"));
+                    summary.push(format!("{snapshots} snapshots meanwhile"));
                 }
-                return Ok(did);
+                return Ok(summary);
             }
             if scenario == Scenario::IdleConnections && begin.elapsed() > snapshot_at {
-                // What a busy cluster does every few minutes.
+                // A busy cluster takes a snapshot every few minutes.
                 for id in 1..=NODES {
                     let taken = self.cluster.admin_of(id, &["snapshot"]);
                     snapshots += u32::from(taken.is_ok());
                 }
                 snapshot_at = begin.elapsed() + SNAPSHOT_INTERVAL;
             }
-            let growth = self.vitals.as_ref().map_or(0.0, Vitals::growth_mb);
-            if growth > ENOUGH_MB {
+            let growth = self.memory.as_ref().map_or(0.0, MemorySampler::growth_mb);
+            if growth > ABORT_GROWTH_MB {
                 return Ok(vec![format!("stopped after {growth:.0} MB")]);
             }
             if self.cluster.nodes.iter_mut().any(|node| !node.is_running()) {
                 return Ok(vec![format!(
-                    "stopped after {:.1} s, when a node had ended",
+                    "stopped after {:.1} s, when a node exited",
                     begin.elapsed().as_secs_f64()
                 )]);
             }
@@ -174,25 +174,25 @@ impl Testbed {
         }
     }
 
-    /// Measures while something happens, and judges.
+    /// Runs `action` while measuring the cluster and the call, then checks all limits.
     pub(super) fn observe(
         &mut self,
         scenario: Scenario,
-        what: impl FnOnce(&mut Self),
+        action: impl FnOnce(&mut Self),
     ) -> Measurements {
         self.observed += 1;
         let urls = self.urls();
         let pids = self.cluster.nodes.iter().filter_map(|node| node.pid());
-        self.vitals = Some(Vitals::of(pids.collect()));
+        self.memory = Some(MemorySampler::of(pids.collect()));
         let lines = self.log_lines();
         let signals = self.signal_bytes();
         let term = self.term();
-        let sent: Vec<u32> = self.seats.iter().map(|seat| seat.notes().sent).collect();
-        let writer = Writer::start(format!("ledger-{}", self.observed), urls.clone());
+        let sent: Vec<u32> = self.callers.iter().map(|caller| caller.observations().sent).collect();
+        let writer = Writer::start(format!("register-{}", self.observed), urls.clone());
         let newcomers = Newcomers::start(self.observed * 1000, urls);
         let begin = now();
-        what(self);
-        std::thread::sleep(AFTERMATH);
+        action(self);
+        std::thread::sleep(COOLDOWN);
         let end = now();
         let signals = self.signal_bytes().into_iter().zip(signals);
         let per_second = signals.map(|(after, before)| after.saturating_sub(before) as f64);
@@ -201,15 +201,15 @@ impl Testbed {
         let mut violations = Vec::new();
         let (joined, refused) = newcomers.stop();
         violations.extend(refused);
-        violations.extend(self.absent());
-        let (silence, heard) = self.silence(begin, end);
-        violations.extend(heard);
-        violations.extend(self.unheard_messages(&sent));
-        let growth_mb = self.vitals.take().map_or(0.0, |vitals| vitals.growth_mb());
+        violations.extend(self.check_participants());
+        let (silence, gap_violations) = self.silence(begin, end);
+        violations.extend(gap_violations);
+        violations.extend(self.check_messages(&sent));
+        let growth_mb = self.memory.take().map_or(0.0, |memory| memory.growth_mb());
         if growth_mb > GROWTH_MAX_MB {
             violations.push(format!("the memory of a node grew by {growth_mb:.0} MB"));
         }
-        violations.extend(self.strays());
+        violations.extend(self.check_nodes());
         let stall = self.stalls.longest(begin, end);
         let elections = self
             .term()
@@ -226,7 +226,7 @@ impl Testbed {
         }
         if signal_bytes_per_second > SIGNAL_BYTES_PER_SECOND_MAX {
             let rate = signal_bytes_per_second / 1e6;
-            violations.push(format!("a participant was sent {rate:.1} MB/s of signals"));
+            violations.push(format!("a participant was sent {rate:.1} MB/s of signal messages"));
         }
         let written = writer.stop().unwrap_or_default();
         let write_pause_ms = written.longest_pause(begin, end) * 1e3;
@@ -237,7 +237,7 @@ impl Testbed {
             ));
         }
         for node in self.cluster.nodes.iter_mut() {
-            // A node that ended is told of already.
+            // A node that exited has already been reported.
             if node.is_running() {
                 violations.extend(written.missing_at(&node.url));
             }
@@ -255,83 +255,84 @@ impl Testbed {
             newcomer_ms: joined.into_iter().fold(0.0, f64::max),
             log_lines,
             signal_bytes_per_second,
-            did: Vec::new(),
+            summary: Vec::new(),
             violations,
         }
     }
 
-    /// Participants that have left the call, as participants and the server report it.
-    fn absent(&self) -> Vec<String> {
+    /// Returns a violation for each participant that left, according to the clients or the server.
+    fn check_participants(&self) -> Vec<String> {
         let mut found = Vec::new();
-        for seat in &self.seats {
-            let notes = seat.notes();
-            if let Some(why) = &notes.ended {
-                found.push(format!("{} left the call: {why}", seat.identity));
+        for caller in &self.callers {
+            let observations = caller.observations();
+            if let Some(why) = &observations.ended {
+                found.push(format!("{} left the call: {why}", caller.identity));
             }
-            for gone in &notes.departures {
-                found.push(format!("{} was told that {gone} left", seat.identity));
+            for gone in &observations.departures {
+                found.push(format!("{} was notified that {gone} left", caller.identity));
             }
         }
         let running = self.urls().into_iter().next();
         let listed = running.and_then(|url| participants(&url, ROOM).ok());
-        for (seat, listed) in self.seats.iter().zip(listed.iter().cycle()) {
-            let sid = seat.notes().sid.clone();
-            if !listed.contains(&(seat.identity.clone(), sid)) {
-                found.push(format!("the server does not list {}", seat.identity));
+        for (caller, listed) in self.callers.iter().zip(listed.iter().cycle()) {
+            let sid = caller.observations().sid.clone();
+            if !listed.contains(&(caller.identity.clone(), sid)) {
+                found.push(format!("the server does not list {}", caller.identity));
             }
         }
         found
     }
 
-    /// The longest pause of media, and what is too long of it.
-    fn silence(&self, begin: Moment, end: Moment) -> (super::media::MediaPause, Vec<String>) {
+    /// Returns the longest media gap, and a violation for each gap over the limit.
+    fn silence(&self, begin: UnixSeconds, end: UnixSeconds) -> (super::media::MediaPause, Vec<String>) {
         let mut publishers = BTreeMap::new();
-        for seat in &self.seats {
-            publishers.insert(seat.notes().track.clone(), seat.address());
+        for caller in &self.callers {
+            publishers.insert(caller.observations().track.clone(), caller.address());
         }
-        let publisher = |way: StreamPath| {
-            let listener = self.seats.iter().find(|seat| seat.address() == way.to)?;
-            let notes = listener.notes();
-            publishers.get(notes.tracks.get(&way.ssrc)?).copied()
+        let publisher = |path: StreamPath| {
+            let receiver = self.callers.iter().find(|caller| caller.address() == path.to)?;
+            let observations = receiver.observations();
+            publishers.get(observations.tracks.get(&path.ssrc)?).copied()
         };
-        let silences = self.hearing.silences(begin, end, &self.stalls, publisher);
+        let silences = self.capture.silences(begin, end, &self.stalls, publisher);
         let mut worst = super::media::MediaPause::default();
         let mut found = Vec::new();
-        for (way, silence) in &silences {
+        for (path, silence) in &silences {
             worst.own = worst.own.max(silence.own);
             worst.whole = worst.whole.max(silence.whole);
             if silence.own * 1e3 > SILENCE_MAX_MS {
-                let from = publisher(*way).map_or_else(String::new, |ip| format!(" from {ip}"));
+                let from = publisher(*path).map_or_else(String::new, |ip| format!(" from {ip}"));
                 found.push(format!(
-                    "media{from} to {} paused for {:.0} ms ({:.0} ms with the machine's own pauses)",
-                    way.to,
+                    "media{from} to {} paused for {:.0} ms ({:.0} ms including machine stalls)",
+                    path.to,
                     silence.own * 1e3,
                     silence.whole * 1e3
                 ));
             }
         }
-        let expected = self.seats.len() * (self.seats.len() - 1);
+        let expected = self.callers.len() * (self.callers.len() - 1);
         if silences.len() != expected {
             found.push(format!(
-                "{} of {expected} streams were heard at the beginning",
+                "{} of {expected} streams were active at the start",
                 silences.len()
             ));
         }
         (worst, found)
     }
 
-    /// Reliable messages of the call that were sent since these numbers and do not arrive in order.
-    fn unheard_messages(&self, since: &[u32]) -> Vec<String> {
-        let sent: Vec<u32> = self.seats.iter().map(|seat| seat.notes().sent).collect();
+    /// Checks that all reliable messages numbered after `since` arrive in order. Returns the
+    /// violations.
+    fn check_messages(&self, since: &[u32]) -> Vec<String> {
+        let sent: Vec<u32> = self.callers.iter().map(|caller| caller.observations().sent).collect();
         let wrong = || {
             let mut found = Vec::new();
-            for listener in &self.seats {
-                let notes = listener.notes();
-                for ((speaker, from), to) in self.seats.iter().zip(since).zip(&sent) {
-                    if speaker.identity == listener.identity {
+            for receiver in &self.callers {
+                let observations = receiver.observations();
+                for ((sender, from), to) in self.callers.iter().zip(since).zip(&sent) {
+                    if sender.identity == receiver.identity {
                         continue;
                     }
-                    let received = notes.received.get(&speaker.identity);
+                    let received = observations.received.get(&sender.identity);
                     let numbers = received.into_iter().flatten().map(|(number, _)| *number);
                     let numbers: Vec<u32> = numbers
                         .filter(|number| (from + 1..=*to).contains(number))
@@ -339,17 +340,17 @@ impl Testbed {
                     if !numbers.iter().copied().eq(from + 1..=*to) {
                         found.push(format!(
                             "{} received {} of {} reliable messages of {}, or not in order",
-                            listener.identity,
+                            receiver.identity,
                             numbers.len(),
                             to - from,
-                            speaker.identity
+                            sender.identity
                         ));
                     }
                 }
             }
             found
         };
-        let deadline = Instant::now() + MESSAGES_MAX;
+        let deadline = Instant::now() + DELIVERY_TIMEOUT;
         loop {
             let found = wrong();
             if found.is_empty() || Instant::now() > deadline {
@@ -359,18 +360,18 @@ impl Testbed {
         }
     }
 
-    /// Nodes that have ended, or that do not see three members with a leader.
-    fn strays(&mut self) -> Vec<String> {
+    /// Returns a violation for each node that exited or does not report three voters and a leader.
+    fn check_nodes(&mut self) -> Vec<String> {
         let mut found = Vec::new();
         for id in 1..=NODES {
             if !self.cluster.node(id).is_running() {
                 let log = self.cluster.node(id).log();
                 let last = log.lines().rev().find(|line| !line.trim().is_empty());
                 let last: String = last.unwrap_or_default().chars().take(300).collect();
-                found.push(format!("node {id} has ended: {last}"));
+                found.push(format!("node {id} exited: {last}"));
                 continue;
             }
-            let whole = wait(MEMBERS_MAX, "three voters and a leader", || {
+            let whole = wait(MEMBERSHIP_TIMEOUT, "three voters and a leader", || {
                 let status = self.cluster.admin_of(id, &["status"])?;
                 let nodes = status["nodes"].as_array().context("a list of nodes")?;
                 let voters = nodes.iter().filter(|node| node["role"] == "voter").count();
@@ -383,7 +384,7 @@ impl Testbed {
         found
     }
 
-    /// The consensus group's term, which grows with each election.
+    /// Returns the highest Raft term that a node reports.
     fn term(&self) -> Option<u64> {
         let nodes = self.cluster.nodes.iter();
         let terms = nodes.filter_map(|node| {
@@ -399,16 +400,16 @@ impl Testbed {
     }
 
     fn signal_bytes(&self) -> Vec<u64> {
-        let seats = self.seats.iter();
-        seats.map(|seat| received_by(seat.address())).collect()
+        let callers = self.callers.iter();
+        callers.map(|caller| received_by(caller.address())).collect()
     }
 
     /// Copies the nodes' logs.
-    pub(super) fn keep_logs(&self, folder: &Path) -> Result<()> {
+    pub(super) fn save_logs(&self, folder: &Path) -> Result<()> {
         std::fs::create_dir_all(folder)?;
         for node in &self.cluster.nodes {
             let log = node.log();
-            // The beginning says enough of a flood.
+            // Truncate a flooded log.
             let end = log
                 .char_indices()
                 .nth(5_000_000)
@@ -419,7 +420,7 @@ impl Testbed {
     }
 }
 
-/// Participants that join one after the other while an attack goes on.
+/// Joins new participants one at a time during an attack.
 struct Newcomers {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<(Vec<f64>, Vec<String>)>,
@@ -448,24 +449,24 @@ impl Newcomers {
         Self { stop, thread }
     }
 
-    /// Milliseconds that each took, and why others could not join.
+    /// Stops joining. Returns the join latencies in milliseconds and the errors of failed joins.
     fn stop(self) -> (Vec<f64>, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_default()
     }
 }
 
-/// An attacker's process, which ends with its value.
+/// The attacker process, killed on drop.
 struct Attacker {
     process: Child,
 }
 
 impl Attacker {
-    fn start(orders: &Orders) -> Result<Self> {
+    fn start(config: &AttackConfig) -> Result<Self> {
         let process = Command::new("nice")
             .args(["-n", ATTACKER_NICENESS])
             .arg(std::env::current_exe().context("where is this program?")?)
-            .args(["attack", &serde_json::to_string(orders)?])
+            .args(["attack", &serde_json::to_string(config)?])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -473,24 +474,24 @@ impl Attacker {
         Ok(Self { process })
     }
 
-    /// What it got done.
+    /// Waits for the attacker to exit and returns its summary.
     fn report(&mut self) -> Result<Vec<String>> {
         let status = self.process.wait()?;
-        let (mut told, mut complaint) = (String::new(), String::new());
+        let (mut printed, mut error_output) = (String::new(), String::new());
         if let Some(output) = &mut self.process.stdout {
-            output.read_to_string(&mut told)?;
+            output.read_to_string(&mut printed)?;
         }
         if let Some(output) = &mut self.process.stderr {
-            output.read_to_string(&mut complaint)?;
+            output.read_to_string(&mut error_output)?;
         }
         ensure!(
             status.success(),
             "the attacker failed: {}",
-            complaint.trim()
+            error_output.trim()
         );
-        let told: Value = serde_json::from_str(&told).context("the attacker's report")?;
-        let told = told.as_array().context("a list")?;
-        let lines = told.iter().filter_map(Value::as_str);
+        let printed: Value = serde_json::from_str(&printed).context("the attacker's report")?;
+        let printed = printed.as_array().context("a list")?;
+        let lines = printed.iter().filter_map(Value::as_str);
         Ok(lines.map(str::to_owned).collect())
     }
 }
@@ -502,8 +503,8 @@ impl Drop for Attacker {
     }
 }
 
-/// A script that runs the program under test with the nodes' priority.
-fn wrapped(folder: &Path) -> Result<PathBuf> {
+/// Writes a script that runs the binary under test at the nodes' priority.
+fn write_nice_wrapper(folder: &Path) -> Result<PathBuf> {
     let program = binary()?.canonicalize()?;
     let path = folder.join("flotilla");
     let text = format!(

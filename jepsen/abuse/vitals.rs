@@ -1,5 +1,4 @@
-//! What a node's process costs: its resident memory, sampled, and what the kernel counts of
-//! connections.
+//! Measures resource usage: resident memory of processes and bytes received over TCP.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -8,18 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Between two looks.
+/// Interval between memory samples.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Looks at some processes until it is dropped.
-pub(super) struct Vitals {
+/// Samples the resident memory of processes until dropped.
+pub(super) struct MemorySampler {
     stop: Arc<AtomicBool>,
-    /// First and greatest resident memory of each, in bytes. Shared by the thread that looks and
-    /// the judge.
+    /// Initial and peak resident bytes by pid. Shared by the sampling thread and the testbed.
     seen: Arc<Mutex<BTreeMap<u32, (u64, u64)>>>,
 }
 
-impl Vitals {
+impl MemorySampler {
     pub(super) fn of(pids: Vec<u32>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::new(Mutex::new(BTreeMap::new()));
@@ -31,8 +29,8 @@ impl Vitals {
                         continue;
                     };
                     let mut into = into.lock().expect("no holder panics");
-                    let (_, greatest) = into.entry(*pid).or_insert((bytes, bytes));
-                    *greatest = bytes.max(*greatest);
+                    let (_, peak) = into.entry(*pid).or_insert((bytes, bytes));
+                    *peak = bytes.max(*peak);
                 }
                 std::thread::sleep(INTERVAL);
             }
@@ -40,15 +38,15 @@ impl Vitals {
         Self { stop, seen }
     }
 
-    /// The greatest growth of a process so far, in millions of bytes.
+    /// Returns the largest memory growth of any process so far, in MB.
     pub(super) fn growth_mb(&self) -> f64 {
         let seen = self.seen.lock().expect("no holder panics");
-        let growth = seen.values().map(|(first, greatest)| greatest - first);
+        let growth = seen.values().map(|(first, peak)| peak - first);
         growth.max().unwrap_or_default() as f64 / 1e6
     }
 }
 
-impl Drop for Vitals {
+impl Drop for MemorySampler {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
@@ -62,18 +60,18 @@ fn resident(pid: u32) -> Option<u64> {
     Some(kilobytes * 1024)
 }
 
-/// Bytes that came in over the TCP connections that an address holds now.
+/// Returns the bytes received on all open TCP connections of `address`.
 pub(super) fn received_by(address: Ipv4Addr) -> u64 {
-    let told = Command::new("ss")
+    let listing = Command::new("ss")
         .args(["-tinH", "src", &address.to_string()])
         .output()
         .map(|done| String::from_utf8_lossy(&done.stdout).into_owned())
         .unwrap_or_default();
-    sum_received(&told)
+    sum_received(&listing)
 }
 
-fn sum_received(told: &str) -> u64 {
-    let counts = told
+fn sum_received(listing: &str) -> u64 {
+    let counts = listing
         .split_whitespace()
         .filter_map(|word| word.strip_prefix("bytes_received:")?.parse::<u64>().ok());
     counts.sum()
@@ -84,13 +82,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_of_all_connections_are_added() {
-        let told = "ESTAB 0 0 10.79.1.1:4 10.79.0.1:5\n\t cubic bytes_sent:9 bytes_received:7 x\n bytes_received:5";
-        assert_eq!(sum_received(told), 12);
+    fn sum_received_adds_the_bytes_of_all_connections() {
+        let listing = "ESTAB 0 0 10.79.1.1:4 10.79.0.1:5\n\t cubic bytes_sent:9 bytes_received:7 x\n bytes_received:5";
+        assert_eq!(sum_received(listing), 12);
     }
 
     #[test]
-    fn a_process_has_memory() {
+    fn resident_memory_of_this_process_is_readable() {
         assert!(resident(std::process::id()).is_some_and(|bytes| bytes > 1_000_000));
     }
 }

@@ -1,5 +1,5 @@
-//! Writes through the server API of all nodes, one after the other, during an attack; afterwards
-//! every node must show each value that was acknowledged.
+//! Write workload during an attack: updates room metadata through each node in turn. Afterwards
+//! every node must return each acknowledged value.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use serde_json::{Value, json};
 
-use super::{Moment, now};
+use super::{UnixSeconds, now};
 use crate::api::{Answer, Api};
 
-/// Rooms whose metadata are written in turn.
+/// Number of rooms whose metadata is written in turn.
 const REGISTERS: usize = 8;
-/// Between two writes.
+/// Delay between writes.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How long a node may take to show everything.
-const READ_MAX: Duration = Duration::from_secs(10);
+/// Timeout for the final read at a node.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running writer.
 pub(super) struct Writer {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Written>,
+    thread: JoinHandle<WriteResults>,
 }
 
 /// A room whose metadata is a number that only grows.
@@ -30,23 +30,23 @@ pub(super) struct Writer {
 struct Register {
     name: String,
     acknowledged: u64,
-    /// Tried last, with an unknown result. Such a write may come late, so nothing is written after
-    /// it.
-    unsure: Option<u64>,
+    /// Value of a write with unknown outcome. It may still be applied, so the register gets no
+    /// further writes.
+    indeterminate: Option<u64>,
 }
 
-/// What was written.
+/// Results of the write workload.
 #[derive(Debug, Default)]
-pub(super) struct Written {
+pub(super) struct WriteResults {
     registers: Vec<Register>,
     /// When each write was acknowledged.
-    pub(super) acknowledged: Vec<Moment>,
-    /// The last that was not.
+    pub(super) acknowledged: Vec<UnixSeconds>,
+    /// Error of the last unacknowledged write.
     pub(super) last_failure: Option<String>,
 }
 
 impl Writer {
-    /// Starts to write at these nodes; `name` begins the rooms' names.
+    /// Starts writing through the nodes at `urls`. `name` is the prefix of the room names.
     pub(super) fn start(name: String, urls: Vec<String>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
@@ -54,7 +54,7 @@ impl Writer {
         Self { stop, thread }
     }
 
-    pub(super) fn stop(self) -> Result<Written> {
+    pub(super) fn stop(self) -> Result<WriteResults> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread
             .join()
@@ -62,26 +62,26 @@ impl Writer {
     }
 }
 
-fn write(name: &str, urls: &[String], stop: &AtomicBool) -> Written {
+fn write(name: &str, urls: &[String], stop: &AtomicBool) -> WriteResults {
     let nodes: Vec<Api> = urls.iter().map(|url| Api::new(url)).collect();
-    let mut written = Written::default();
+    let mut written = WriteResults::default();
     let mut made = 0;
     for (number, api) in (1..).zip(nodes.iter().cycle()) {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let usable = written.registers.iter().filter(|one| one.unsure.is_none());
+        let usable = written.registers.iter().filter(|one| one.indeterminate.is_none());
         let (method, index) = if usable.count() < REGISTERS {
             made += 1;
             written.registers.push(Register {
                 name: format!("{name}-{made}"),
                 acknowledged: 0,
-                unsure: None,
+                indeterminate: None,
             });
             ("CreateRoom", written.registers.len() - 1)
         } else {
             let usable = (0..written.registers.len())
-                .filter(|index| written.registers[*index].unsure.is_none());
+                .filter(|index| written.registers[*index].indeterminate.is_none());
             let index = usable.cycle().nth(number as usize % REGISTERS);
             ("UpdateRoomMetadata", index.unwrap_or_default())
         };
@@ -103,7 +103,7 @@ fn write(name: &str, urls: &[String], stop: &AtomicBool) -> Written {
                 }
             }
             Answer::Unknown(text) => {
-                register.unsure = Some(number);
+                register.indeterminate = Some(number);
                 written.last_failure = Some(text);
             }
         }
@@ -112,9 +112,9 @@ fn write(name: &str, urls: &[String], stop: &AtomicBool) -> Written {
     written
 }
 
-impl Written {
-    /// The longest time between two moments without an acknowledged write, in seconds.
-    pub(super) fn longest_pause(&self, from: Moment, to: Moment) -> f64 {
+impl WriteResults {
+    /// Returns the longest interval in `from..to` without an acknowledged write, in seconds.
+    pub(super) fn longest_pause(&self, from: UnixSeconds, to: UnixSeconds) -> f64 {
         let moments = self.acknowledged.iter().copied().chain([to]);
         let mut last = from;
         let mut longest: f64 = 0.0;
@@ -125,11 +125,11 @@ impl Written {
         longest
     }
 
-    /// Reads everything at a node; gives what is missing.
+    /// Reads all registers at a node and returns a violation for each lost write.
     pub(super) fn missing_at(&self, url: &str) -> Vec<String> {
         let api = Api::new(url);
         let names: Vec<&str> = self.registers.iter().map(|one| one.name.as_str()).collect();
-        let deadline = Instant::now() + READ_MAX;
+        let deadline = Instant::now() + READ_TIMEOUT;
         let rooms = loop {
             let last = match api.call("ListRooms", "", &json!({ "names": names })) {
                 Answer::Done(listed) => {
@@ -158,11 +158,11 @@ impl Written {
 
 impl Register {
     fn allows(&self, found: u64) -> bool {
-        found == self.acknowledged || Some(found) == self.unsure
+        found == self.acknowledged || Some(found) == self.indeterminate
     }
 }
 
-/// The sids of a room's participants by identity, as a node tells them.
+/// Lists the identity and sid of each participant in `room`.
 pub(super) fn participants(url: &str, room: &str) -> Result<Vec<(String, String)>> {
     match Api::new(url).call("ListParticipants", room, &json!({ "room": room })) {
         Answer::Done(listed) => {
@@ -184,11 +184,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_value_than_the_acknowledged_one_is_a_loss() {
-        let register = |unsure| Register {
+    fn register_rejects_a_value_older_than_the_acknowledged_write() {
+        let register = |indeterminate| Register {
             name: "a".to_owned(),
             acknowledged: 7,
-            unsure,
+            indeterminate,
         };
         assert!(register(None).allows(7));
         assert!(!register(None).allows(3));
@@ -197,10 +197,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_may_end_with_the_attack() {
-        let written = Written {
+    fn longest_pause_includes_the_time_after_the_last_write() {
+        let written = WriteResults {
             acknowledged: vec![1.0, 2.0],
-            ..Written::default()
+            ..WriteResults::default()
         };
         assert!((written.longest_pause(0.5, 6.0) - 4.0).abs() < 1e-9);
     }

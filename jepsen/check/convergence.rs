@@ -1,17 +1,17 @@
-//! Nodes that have applied the same log have the same state.
+//! Checks that nodes have the same state at the same log index.
 
 use super::Opinion;
 
-/// The state's hash at one log index, node by node.
+/// Each node's state hash at one log index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Agreement {
-    /// When it was asked, in words.
+    /// The phase of the run, such as "at the end".
     pub(crate) when: String,
     pub(crate) index: u64,
     pub(crate) hashes: Vec<(u64, String)>,
 }
 
-/// Judges all of a run's.
+/// Checks that all nodes have the same hash in each sample.
 pub(crate) fn judge(agreements: &[Agreement]) -> Opinion {
     let mut opinion = Opinion::new("convergence");
     opinion.looked_at = format!("{} log indices", agreements.len());
@@ -24,8 +24,8 @@ pub(crate) fn judge(agreements: &[Agreement]) -> Opinion {
             ));
         }
         if agreement.hashes.iter().any(|(_, hash)| hash.is_empty()) {
-            let told = format!("{}: a node does not say its hash", agreement.when);
-            opinion.undecided.push(told);
+            let reason = format!("{}: a node reported no hash", agreement.when);
+            opinion.undecided.push(reason);
         }
     }
     opinion
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_with_another_state_is_found() {
+    fn detects_a_diverged_state_hash() {
         let agreement = |hashes: [&str; 3]| Agreement {
             when: "at the end".to_owned(),
             index: 7,

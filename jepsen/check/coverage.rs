@@ -1,24 +1,24 @@
-//! A run in which little happened proves little: it is refused, not passed.
+//! Checks that a run had enough operations and faults to be meaningful.
 
 use super::Opinion;
 
-/// What a run must have seen at least.
+/// A minimum count that a run must reach.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Need {
-    /// In words: "acknowledged writes during faults".
+    /// Name of the count, such as "acknowledged writes during faults".
     pub(crate) what: String,
     pub(crate) least: u64,
     pub(crate) seen: u64,
 }
 
-/// Names whatever was too little; a run with anything here is undecided.
+/// Marks the run as undecided for each requirement that it misses.
 pub(crate) fn judge(needs: &[Need]) -> Opinion {
     let mut opinion = Opinion::new("coverage");
-    let told: Vec<String> = needs
+    let counts: Vec<String> = needs
         .iter()
         .map(|need| format!("{} {}", need.seen, need.what))
         .collect();
-    opinion.looked_at = told.join(", ");
+    opinion.looked_at = counts.join(", ");
     for need in needs.iter().filter(|need| need.seen < need.least) {
         opinion.undecided.push(format!(
             "only {} {}, {} are needed",
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vacuous_run_is_refused() {
+    fn run_below_minimum_coverage_is_undecided() {
         let need = |seen| Need {
             what: "writes".to_owned(),
             least: 10,

@@ -1,39 +1,40 @@
-//! Reliable messages: each arrives once and in order at everybody who is there, unless its sender was told
-//! that it could not be sent.
+//! Checks that each reliable message reaches every connected receiver once and in order, unless
+//! sending it failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{Opinion, seconds};
 
-/// What nodes had in memory is gone with their power. So messages are not promised from so long before a loss of power,
-/// nanoseconds: what is on its way, and what a client gives again.
-const BEFORE: u64 = 5_000_000_000;
-/// To so long after the cluster is well again: by then every session has gone on elsewhere or begun anew.
-const AFTER: u64 = 5_000_000_000;
+/// Messages sent up to this many nanoseconds before a power loss may be lost, because nodes buffer
+/// them only in memory.
+const LOSS_WINDOW_BEFORE: u64 = 5_000_000_000;
+/// Messages sent up to this many nanoseconds after recovery from a power loss may be lost. By then
+/// every client has resumed or rejoined.
+const LOSS_WINDOW_AFTER: u64 = 5_000_000_000;
 
-/// What one receiver got of one sender's session, in the order of arrival.
+/// The messages that one receiver got from one sender session, in arrival order.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Received {
-    /// Who sent to whom.
+    /// Label that names the sender and the receiver.
     pub(crate) stream: String,
     pub(crate) numbers: Vec<u64>,
-    /// The numbers that the sender handed over while the receiver was surely there: from, to. None: nothing
-    /// is promised of losses, since one of them joined anew.
+    /// Inclusive range of message numbers sent while the receiver was connected. `None` if either
+    /// side rejoined, which permits losses.
     pub(crate) promised: Option<(u64, u64)>,
-    /// When each message was handed over, by number from 1; nanoseconds of the history's clock.
+    /// Send time of each message from number 1, in nanoseconds of the history's clock.
     pub(crate) sent: Arc<[u64]>,
 }
 
 impl Received {
-    /// When a message was handed over.
+    /// Returns the send time of a message.
     fn sent(&self, number: u64) -> u64 {
         let at = usize::try_from(number).ok().and_then(|n| n.checked_sub(1));
         at.and_then(|at| self.sent.get(at)).copied().unwrap_or(0)
     }
 }
 
-/// What was found of them.
+/// Delivery counts of reliable messages.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, serde::Serialize)]
 pub(crate) struct Counts {
     pub(crate) received: usize,
@@ -42,7 +43,7 @@ pub(crate) struct Counts {
     pub(crate) reordered: usize,
 }
 
-/// Counts of one stream; `lost` are those of it.
+/// Counts one stream's deliveries. `lost` lists its missing message numbers.
 fn count(received: &Received, lost: &[u64]) -> Counts {
     let mut counts = Counts {
         received: received.numbers.len(),
@@ -64,12 +65,12 @@ fn count(received: &Received, lost: &[u64]) -> Counts {
     counts
 }
 
-/// Whether something that was promised did not come.
+/// Returns true if an expected message did not arrive.
 pub(crate) fn has_losses(received: &Received) -> bool {
     !missing(received).is_empty()
 }
 
-/// The numbers that were promised and did not come.
+/// Returns the numbers of expected messages that did not arrive.
 fn missing(received: &Received) -> Vec<u64> {
     let seen: BTreeSet<u64> = received.numbers.iter().copied().collect();
     let promised = received.promised.into_iter();
@@ -77,19 +78,19 @@ fn missing(received: &Received) -> Vec<u64> {
     promised.filter(|number| !seen.contains(number)).collect()
 }
 
-/// Judges all streams. What was sent about a loss of power (from when, until the cluster was well again) may be lost, and is
-/// only counted. Whatever had happened, messages come again afterwards: `unread` says of which streams none did.
+/// Checks all message streams. Losses around the `power` intervals (power loss to recovery) are
+/// only counted. `unread` lists streams that never resumed, which is always a violation.
 pub(crate) fn judge(all: &[Received], power: &[(u64, u64)], unread: &[String]) -> Opinion {
-    let is_excused = |at: u64| {
+    let may_be_lost = |at: u64| {
         let within =
-            |(from, to): &(u64, u64)| (from.saturating_sub(BEFORE)..to + AFTER).contains(&at);
+            |(from, to): &(u64, u64)| (from.saturating_sub(LOSS_WINDOW_BEFORE)..to + LOSS_WINDOW_AFTER).contains(&at);
         power.iter().any(within)
     };
     let mut opinion = Opinion::new("reliable data");
     let mut total = Counts::default();
     let mut worst = (0, String::new());
-    for told in unread {
-        opinion.violated(format!("a stream is silent: {told}"));
+    for description in unread {
+        opinion.violated(format!("a stream is silent: {description}"));
     }
     for received in all {
         let mut lost = missing(received);
@@ -107,23 +108,23 @@ pub(crate) fn judge(all: &[Received], power: &[(u64, u64)], unread: &[String]) -
         total.lost += counts.lost;
         if counts.duplicates > 0 {
             opinion.violated(format!(
-                "{}: {} messages came twice",
+                "{}: {} messages were duplicated",
                 received.stream, counts.duplicates
             ));
         }
         if counts.reordered > 0 {
             opinion.violated(format!(
-                "{}: {} messages came too late",
+                "{}: {} messages were reordered",
                 received.stream, counts.reordered
             ));
         }
-        lost.retain(|number| !is_excused(received.sent(*number)));
+        lost.retain(|number| !may_be_lost(received.sent(*number)));
         if let Some((from, to)) = received.promised
             && let Some(first) = lost.first()
         {
             let numbers: Vec<String> = lost.iter().take(10).map(u64::to_string).collect();
             opinion.violated(format!(
-                "{}: {} of the messages {from} to {to} never came, the first of them {}, sent at {}",
+                "{}: {} of the messages {from} to {to} were lost, starting with {}, sent at {}",
                 received.stream,
                 lost.len(),
                 numbers.join(", "),
@@ -155,14 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn once_and_in_order_is_sound() {
+    fn accepts_exactly_once_in_order_delivery() {
         assert_eq!(judge(&[received(&[1, 2, 3, 4, 5])], &[], &[]).count, 0);
     }
 
     #[test]
-    fn a_stream_that_stays_silent_is_found() {
-        let told = "10 of 20 messages".to_owned();
-        assert_eq!(judge(&[received(&[1, 2, 3, 4])], &[], &[told]).count, 1);
+    fn detects_a_message_stream_that_never_resumes() {
+        let description = "10 of 20 messages".to_owned();
+        assert_eq!(judge(&[received(&[1, 2, 3, 4])], &[], &[description]).count, 1);
     }
 
     fn counted(received: &Received) -> Counts {
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicates_reordering_and_losses_are_found() {
+    fn detects_duplicate_reordered_and_lost_messages() {
         let duplicate = counted(&received(&[1, 2, 2, 3, 4]));
         assert_eq!(
             (duplicate.duplicates, duplicate.reordered, duplicate.lost),
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_with_the_power_is_counted_and_nothing_else() {
+    fn message_loss_is_allowed_only_around_a_power_loss() {
         let second = 1_000_000_000;
         let after = |at: u64| {
             let mut stream = received(&[1, 2, 4]);

@@ -1,7 +1,7 @@
-//! Change feeds: every watcher, at whichever node, is told the same changes in the same order, without a gap
-//! and each once, also across a broken stream that goes on where it ended.
+//! Checks that the watchers at all nodes receive every change once and in the same order, including
+//! across reconnects.
 //!
-//! Source: what etcd's watch promises (ordered, unique, reliable, atomic, resumable).
+//! These are the guarantees of etcd's watch: ordered, unique, reliable, atomic and resumable.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +10,23 @@ use super::Opinion;
 /// One message of a feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Told {
-    /// Commands applied by then.
+    /// Number of commands applied up to this message.
     pub(crate) revision: u64,
     pub(crate) what: What,
 }
 
-/// What a message says.
+/// Content of a feed message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum What {
-    /// The state as a whole: the feed begins anew.
+    /// The full state, which restarts the feed.
     Snapshot,
     /// The events of one command, as text without the position.
     Change(String),
-    /// Nothing of interest happened up to here.
+    /// No watched change occurred up to this revision.
     Progress,
 }
 
-/// What one watcher was told.
+/// The messages that one watcher received.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Feed {
     /// Node that was watched.
@@ -34,26 +34,26 @@ pub(crate) struct Feed {
     pub(crate) told: Vec<Told>,
 }
 
-/// A feed's stretches: revisions from, to, and the changes in between.
-struct Stretch {
+/// The part of a feed from one snapshot to the next: a revision range and its changes.
+struct Segment {
     after: u64,
     until: u64,
     changes: BTreeMap<u64, String>,
 }
 
-/// Judges all feeds of a run.
+/// Checks each feed's order and compares the feeds with each other.
 pub(crate) fn judge(feeds: &[Feed]) -> Opinion {
     let mut opinion = Opinion::new("feeds");
     let mut all: BTreeMap<u64, (u64, String)> = BTreeMap::new();
-    let mut stretches: Vec<(u64, Stretch)> = Vec::new();
+    let mut segments: Vec<(u64, Segment)> = Vec::new();
     let mut count = 0;
     for feed in feeds {
-        for stretch in split(feed, &mut opinion) {
-            count += stretch.changes.len();
-            for (revision, change) in &stretch.changes {
+        for segment in split(feed, &mut opinion) {
+            count += segment.changes.len();
+            for (revision, change) in &segment.changes {
                 match all.get(revision) {
                     Some((node, other)) if other != change => opinion.violated(format!(
-                        "revision {revision} is one thing at node {node} and another at node {}: {other} / {change}",
+                        "revision {revision} differs between node {node} and node {}: {other} / {change}",
                         feed.node
                     )),
                     Some(_) => {}
@@ -62,41 +62,41 @@ pub(crate) fn judge(feeds: &[Feed]) -> Opinion {
                     }
                 }
             }
-            stretches.push((feed.node, stretch));
+            segments.push((feed.node, segment));
         }
     }
-    for (node, stretch) in stretches.iter().filter(|(_, one)| one.after < one.until) {
-        let span = stretch.after + 1..=stretch.until;
+    for (node, segment) in segments.iter().filter(|(_, one)| one.after < one.until) {
+        let span = segment.after + 1..=segment.until;
         for (revision, (teller, change)) in all.range(span) {
-            if !stretch.changes.contains_key(revision) {
+            if !segment.changes.contains_key(revision) {
                 opinion.violated(format!(
-                    "node {node}'s feed lacks revision {revision}, which node {teller} tells: {change}"
+                    "node {node}'s feed lacks revision {revision}, which node {teller} reports: {change}"
                 ));
             }
         }
     }
     opinion.looked_at = format!(
-        "{count} changes in {} feeds, {} begun anew",
+        "{count} changes in {} feeds, {} restarts",
         feeds.len(),
-        stretches.len().saturating_sub(feeds.len())
+        segments.len().saturating_sub(feeds.len())
     );
     opinion
 }
 
-fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Stretch> {
-    let mut stretches: Vec<Stretch> = Vec::new();
-    for told in &feed.told {
-        let Told { revision, what } = told;
-        let Some(last) = stretches.last_mut().filter(|_| *what != What::Snapshot) else {
+fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Segment> {
+    let mut segments: Vec<Segment> = Vec::new();
+    for message in &feed.told {
+        let Told { revision, what } = message;
+        let Some(last) = segments.last_mut().filter(|_| *what != What::Snapshot) else {
             if *what != What::Snapshot {
                 opinion.violated(format!(
-                    "node {}'s feed begins without the state",
+                    "node {}'s feed starts without a snapshot",
                     feed.node
                 ));
             }
             // A snapshot in several parts has one revision.
-            if stretches.last().is_none_or(|last| last.until != *revision) {
-                stretches.push(Stretch {
+            if segments.last().is_none_or(|last| last.until != *revision) {
+                segments.push(Segment {
                     after: *revision,
                     until: *revision,
                     changes: BTreeMap::new(),
@@ -104,25 +104,25 @@ fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Stretch> {
             }
             continue;
         };
-        let moves_on = match what {
+        let advances = match what {
             What::Change(change) => {
-                let moves_on = *revision > last.until;
-                if moves_on {
+                let advances = *revision > last.until;
+                if advances {
                     last.changes.insert(*revision, change.clone());
                 }
-                moves_on
+                advances
             }
             _ => *revision >= last.until,
         };
-        if !moves_on {
+        if !advances {
             opinion.violated(format!(
-                "node {}'s feed tells revision {revision} after {}",
+                "node {}'s feed reports revision {revision} after {}",
                 feed.node, last.until
             ));
         }
         last.until = last.until.max(*revision);
     }
-    stretches
+    segments
 }
 
 #[cfg(test)]
@@ -143,7 +143,7 @@ mod tests {
         }
     }
 
-    fn judged(feeds: &[&[Told]]) -> Opinion {
+    fn check_feeds(feeds: &[&[Told]]) -> Opinion {
         let feeds: Vec<Feed> = (1..)
             .zip(feeds)
             .map(|(node, told)| Feed {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_feeds_that_begin_at_different_times_are_sound() {
+    fn accepts_equal_feeds_that_start_at_different_revisions() {
         let progress = Told {
             revision: 9,
             what: What::Progress,
@@ -168,14 +168,14 @@ mod tests {
             change(10, "c"),
         ];
         let other = [begin(3), begin(3), change(4, "b"), progress, begin(12)];
-        assert_eq!(judged(&[&one, &other]).count, 0);
+        assert_eq!(check_feeds(&[&one, &other]).count, 0);
     }
 
     #[test]
-    fn a_gap_is_found() {
+    fn detects_a_missing_revision() {
         let one = [begin(1), change(2, "a"), change(3, "b"), change(4, "c")];
         let other = [begin(1), change(2, "a"), change(4, "c")];
-        let opinion = judged(&[&one, &other]);
+        let opinion = check_feeds(&[&one, &other]);
         assert!(
             opinion.violations[0].contains("lacks revision 3"),
             "{opinion:?}"
@@ -183,26 +183,26 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_or_reordered_change_is_found() {
+    fn detects_a_repeated_or_reordered_change() {
         assert_eq!(
-            judged(&[&[begin(1), change(2, "a"), change(2, "a")]]).count,
+            check_feeds(&[&[begin(1), change(2, "a"), change(2, "a")]]).count,
             1
         );
         assert_eq!(
-            judged(&[&[begin(1), change(3, "b"), change(2, "a")]]).count,
+            check_feeds(&[&[begin(1), change(3, "b"), change(2, "a")]]).count,
             1
         );
     }
 
     #[test]
-    fn different_contents_of_one_revision_are_found() {
+    fn detects_different_changes_at_one_revision() {
         let one = [begin(1), change(2, "a")];
         let other = [begin(1), change(2, "x")];
-        assert_eq!(judged(&[&one, &other]).count, 1);
+        assert_eq!(check_feeds(&[&one, &other]).count, 1);
     }
 
     #[test]
-    fn a_feed_without_a_beginning_is_found() {
-        assert!(judged(&[&[change(2, "a")]]).count >= 1);
+    fn detects_a_feed_without_an_initial_snapshot() {
+        assert!(check_feeds(&[&[change(2, "a")]]).count >= 1);
     }
 }

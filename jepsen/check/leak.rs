@@ -1,32 +1,32 @@
-//! Nothing is left over: when everybody has left, what a node holds is what it held before.
+//! Checks that nodes release their resources after all participants have left.
 
 use super::Opinion;
 
-/// What a node holds.
+/// Resource usage of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub(crate) struct Holding {
     pub(crate) node: u64,
-    /// The process's number: a node that was started anew holds less for another reason.
+    /// Process ID. It reveals a restart, which also lowers the usage.
     pub(crate) process: u32,
     /// Open descriptors.
     pub(crate) descriptors: u64,
     pub(crate) threads: u64,
     /// Resident bytes.
     pub(crate) memory: u64,
-    /// Participants, tracks and relays that the cluster says it serves.
+    /// Number of participants that the cluster reports for the node.
     pub(crate) participants: u64,
     pub(crate) tracks: u64,
     pub(crate) routes: u64,
 }
 
-/// Sockets to clients of the server API that are kept open, and databases that open files as they grow.
-const DESCRIPTORS_MORE_MAX: u64 = 40;
-/// Threads that are started when first needed.
-const THREADS_MORE_MAX: u64 = 16;
-/// A small process may grow by this much for caches, a log of changes and requests that are remembered.
-const MEMORY_MORE_MAX: u64 = 192 << 20;
+/// Allowed growth in file descriptors, for keep-alive API connections and new database files.
+const DESCRIPTOR_GROWTH_MAX: u64 = 40;
+/// Allowed growth in threads, because some start lazily.
+const THREAD_GROWTH_MAX: u64 = 16;
+/// Allowed memory growth in bytes, for caches, the change log and request deduplication.
+const MEMORY_GROWTH_MAX: u64 = 192 << 20;
 
-/// Judges each node: before the load, and after everybody has left.
+/// Compares each node's resource usage before and after the workload.
 pub(crate) fn judge(before: &[Holding], after: &[Holding]) -> Opinion {
     let mut opinion = Opinion::new("leaks");
     let mut greatest = Holding::default();
@@ -37,23 +37,23 @@ pub(crate) fn judge(before: &[Holding], after: &[Holding]) -> Opinion {
             ("relays", now.routes),
         ] {
             if count > 0 {
-                opinion.violated(format!("node {}: {count} {what} are left", now.node));
+                opinion.violated(format!("node {}: {count} {what} leaked", now.node));
             }
         }
         let Some(then) = before.iter().find(|then| then.node == now.node) else {
             continue;
         };
-        for (what, then, now_has, more_max) in [
+        for (what, then, now_has, growth_max) in [
             (
                 "descriptors",
                 then.descriptors,
                 now.descriptors,
-                DESCRIPTORS_MORE_MAX,
+                DESCRIPTOR_GROWTH_MAX,
             ),
-            ("threads", then.threads, now.threads, THREADS_MORE_MAX),
-            ("bytes of memory", then.memory, now.memory, MEMORY_MORE_MAX),
+            ("threads", then.threads, now.threads, THREAD_GROWTH_MAX),
+            ("bytes of memory", then.memory, now.memory, MEMORY_GROWTH_MAX),
         ] {
-            if now_has > then + more_max {
+            if now_has > then + growth_max {
                 opinion.violated(format!(
                     "node {}: {now_has} {what}, {then} before",
                     now.node
@@ -70,7 +70,7 @@ pub(crate) fn judge(before: &[Holding], after: &[Holding]) -> Opinion {
         greatest.memory >> 20
     );
     if after.is_empty() {
-        opinion.undecided.push("no node was asked".to_owned());
+        opinion.undecided.push("no node was queried".to_owned());
     }
     opinion
 }
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_found() {
+    fn detects_leaked_participants_relays_descriptors_and_memory() {
         let clean = Holding {
             node: 1,
             descriptors: 30,
@@ -102,7 +102,7 @@ mod tests {
                 ..clean.clone()
             },
             Holding {
-                descriptors: 30 + DESCRIPTORS_MORE_MAX + 1,
+                descriptors: 30 + DESCRIPTOR_GROWTH_MAX + 1,
                 ..clean.clone()
             },
             Holding {

@@ -1,28 +1,28 @@
-//! Media probes: how long a stream stood still, and that what arrives is what was sent.
+//! Checks the media probes' streams for gaps and packet integrity.
 
 use super::Opinion;
 
-/// A stream may be silent for so long beyond the longest fault in it, nanoseconds: a client gives a resume up after ten
-/// seconds, and then joins anew.
+/// Maximum media gap beyond the longest overlapping fault, in nanoseconds. A client tries to resume
+/// for ten seconds and then rejoins.
 const SILENT_MAX: u64 = 15_000_000_000;
 
 /// A packet that a probe received. Times are nanoseconds of the history's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Arrival {
-    /// Number that its sender gave it, from 0, over all of its sessions.
+    /// The sender's packet counter, which starts at 0 and continues across sessions.
     pub(crate) number: u64,
     pub(crate) sent: u64,
     pub(crate) at: u64,
     pub(crate) ssrc: u32,
     pub(crate) sequence: u16,
-    /// Payload and its digest belong together, and to this stream.
+    /// Whether the payload matches its digest and belongs to this stream.
     pub(crate) sound: bool,
 }
 
 /// One stream from a sender to a receiver.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Stream {
-    /// Who to whom.
+    /// Label that names the sender and the receiver.
     pub(crate) name: String,
     /// Nanoseconds between two packets.
     pub(crate) cadence: u64,
@@ -32,8 +32,8 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// The longest silence at the receiver that begins or lasts within a window, less the cadence and less the time for
-    /// which the sender itself was late.
+    /// Returns the longest receive gap that overlaps `from..to`, minus the packet interval and the
+    /// sender's own pauses.
     pub(crate) fn gap(&self, from: u64, to: u64) -> u64 {
         let mut longest = 0;
         // From the last arrival before the window to the first after it.
@@ -53,7 +53,7 @@ impl Stream {
         longest.saturating_sub(self.cadence)
     }
 
-    /// For how long the sender did not send although it should have, within a time.
+    /// Returns the total time in `from..to` for which the sender was behind schedule.
     fn paused(&self, from: u64, to: u64) -> u64 {
         let first = self.sent.partition_point(|at| *at < from);
         let last = self.sent.partition_point(|at| *at <= to);
@@ -68,7 +68,8 @@ impl Stream {
     }
 }
 
-/// Judges whether every stream comes back. Faults are given by when they began and when the cluster was well again.
+/// Checks that every stream recovers in time. `faults` holds the start and recovery time of each
+/// fault.
 pub(crate) fn judge_silence(streams: &[Stream], faults: &[(u64, u64)]) -> Opinion {
     let mut opinion = Opinion::new("media silence");
     let mut longest = 0;
@@ -76,10 +77,10 @@ pub(crate) fn judge_silence(streams: &[Stream], faults: &[(u64, u64)]) -> Opinio
         let Some(last_sent) = stream.sent.last() else {
             continue;
         };
-        // Time before the first packet is not silence: there is nobody yet.
+        // Time before the first packet is no gap, because the receiver has not subscribed yet.
         let mut times: Vec<u64> = stream.arrivals.iter().map(|one| one.at).collect();
         if times.is_empty() {
-            opinion.violated(format!("{}: no packet ever came", stream.name));
+            opinion.violated(format!("{}: no packet arrived", stream.name));
         }
         times.push(*last_sent);
         for pair in times.windows(2) {
@@ -112,16 +113,16 @@ pub(crate) fn judge_silence(streams: &[Stream], faults: &[(u64, u64)]) -> Opinio
     opinion
 }
 
-/// Judges the integrity of all streams; gaps are figures, their bound is [`judge_silence`]'s.
+/// Checks packet integrity on all streams. [`check_silence`] checks the gaps.
 pub(crate) fn judge(streams: &[Stream]) -> Opinion {
     let mut opinion = Opinion::new("media integrity");
     let packets: usize = streams.iter().map(|stream| stream.arrivals.len()).sum();
     opinion.looked_at = format!("{packets} packets on {} streams", streams.len());
     for stream in streams {
-        let foreign = stream.arrivals.iter().filter(|one| !one.sound).count();
-        if foreign > 0 {
+        let corrupt = stream.arrivals.iter().filter(|one| !one.sound).count();
+        if corrupt > 0 {
             opinion.violated(format!(
-                "{}: {foreign} packets are not what was sent",
+                "{}: {corrupt} packets are corrupt or misrouted",
                 stream.name
             ));
         }
@@ -132,7 +133,7 @@ pub(crate) fn judge(streams: &[Stream]) -> Opinion {
             .filter(|one| one.sound && !seen.insert(one.number))
             .count();
         if twice > 0 {
-            opinion.violated(format!("{}: {twice} packets came twice", stream.name));
+            opinion.violated(format!("{}: {twice} packets were duplicated", stream.name));
         }
         let early = stream
             .arrivals
@@ -141,7 +142,7 @@ pub(crate) fn judge(streams: &[Stream]) -> Opinion {
             .count();
         if early > 0 {
             opinion.violated(format!(
-                "{}: {early} packets came before they were sent",
+                "{}: {early} packets arrived before they were sent",
                 stream.name
             ));
         }
@@ -152,7 +153,7 @@ pub(crate) fn judge(streams: &[Stream]) -> Opinion {
             .iter()
             .filter(|one| one.sound)
             .filter(|one| {
-                // A sequence number comes again after 65,536 packets, not within a second.
+                // Sequence numbers wrap after 65,536 packets, so compare only within 10 s buckets.
                 let key = (one.ssrc, one.sequence, one.at / 10_000_000_000);
                 numbers
                     .insert(key, one.number)
@@ -161,7 +162,7 @@ pub(crate) fn judge(streams: &[Stream]) -> Opinion {
             .count();
         if reused > 0 {
             opinion.violated(format!(
-                "{}: {reused} packets have the sequence number of another of their SSRC",
+                "{}: {reused} packets reuse a sequence number of their SSRC",
                 stream.name
             ));
         }
@@ -175,7 +176,7 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// Packets every 5 ms that arrive a millisecond later, but for those in `lost`.
+    /// Builds a stream with a packet every 5 ms and 1 ms of delay. Packets in `lost` never arrive.
     fn stream(count: u64, lost: std::ops::Range<u64>) -> Stream {
         let arrivals = (0..count)
             .filter(|number| !lost.contains(number))
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_found_where_it_is() {
+    fn gap_is_reported_only_in_overlapping_windows() {
         let stream = stream(400, 100..140);
         assert_eq!(stream.gap(500 * MS, 800 * MS), 200 * MS);
         assert_eq!(stream.gap(600 * MS, 650 * MS), 200 * MS);
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_never_comes_back_is_silent_to_the_end() {
+    fn gap_of_an_ended_stream_lasts_until_the_window_ends() {
         let stream = stream(400, 200..400);
         assert_eq!(stream.gap(900 * MS, 1996 * MS), (1996 - 996 - 5) * MS);
         let mut nothing = stream.clone();
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_the_sender_is_taken_off() {
+    fn gap_excludes_sender_pauses() {
         let mut stream = stream(400, 0..0);
         for number in 200..400_usize {
             stream.sent[number] += 300 * MS;
@@ -224,29 +225,29 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_stays_silent_is_found() {
+    fn detects_a_media_gap_over_the_limit() {
         const S: u64 = 1000 * MS;
-        let judged =
+        let violations =
             |lost, faults: &[(u64, u64)]| judge_silence(&[stream(8000, lost)], faults).count;
-        // Sixteen seconds in the middle, or up to the end.
-        assert_eq!(judged(1000..4200, &[]), 1);
-        assert_eq!(judged(4800..8000, &[]), 1);
-        assert_eq!(judged(1000..3800, &[]), 0);
-        // A fault of two seconds at its beginning, and one that was over before.
-        assert_eq!(judged(1000..4200, &[(4 * S, 6 * S)]), 0);
-        assert_eq!(judged(1000..4200, &[(S, 4 * S)]), 1);
-        assert_eq!(judged(0..8000, &[]), 1);
+        // A 16 s gap in the middle of the stream, and one at its end.
+        assert_eq!(violations(1000..4200, &[]), 1);
+        assert_eq!(violations(4800..8000, &[]), 1);
+        assert_eq!(violations(1000..3800, &[]), 0);
+        // A 2 s fault that overlaps the gap raises the limit. An earlier fault does not.
+        assert_eq!(violations(1000..4200, &[(4 * S, 6 * S)]), 0);
+        assert_eq!(violations(1000..4200, &[(S, 4 * S)]), 1);
+        assert_eq!(violations(0..8000, &[]), 1);
     }
 
     #[test]
-    fn foreign_doubled_and_reused_packets_are_found() {
+    fn detects_corrupt_duplicate_and_early_packets_and_reused_sequence_numbers() {
         assert_eq!(judge(&[stream(100, 0..0)]).count, 0);
-        let mut foreign = stream(100, 0..0);
-        foreign.arrivals[7].sound = false;
-        assert_eq!(judge(&[foreign]).count, 1);
-        let mut doubled = stream(100, 0..0);
-        doubled.arrivals.push(doubled.arrivals[3]);
-        assert_eq!(judge(&[doubled]).count, 1);
+        let mut corrupt = stream(100, 0..0);
+        corrupt.arrivals[7].sound = false;
+        assert_eq!(judge(&[corrupt]).count, 1);
+        let mut duplicated = stream(100, 0..0);
+        duplicated.arrivals.push(duplicated.arrivals[3]);
+        assert_eq!(judge(&[duplicated]).count, 1);
         let mut reused = stream(100, 0..0);
         reused.arrivals[50].sequence = 49;
         assert_eq!(judge(&[reused]).count, 1);

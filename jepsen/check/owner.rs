@@ -1,14 +1,14 @@
-//! Who serves a participant: one node at each epoch, and epochs only grow. Read from the change feeds, so
-//! from the committed log as each node told it.
+//! Checks that a participant has one home per epoch and that epochs only increase. The input is
+//! each node's change feed, which reflects the committed log.
 
 use std::collections::BTreeMap;
 
 use super::Opinion;
 
-/// A participant's home as a feed told it, in the feed's order.
+/// A participant's home and epoch, as reported by one change feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Served {
-    /// Node whose feed told it.
+    /// The node whose feed reported the assignment.
     pub(crate) teller: u64,
     /// The participant's sid.
     pub(crate) sid: String,
@@ -16,7 +16,7 @@ pub(crate) struct Served {
     pub(crate) home: u64,
 }
 
-/// Judges all of a run's; each feed's in its order.
+/// Checks all home assignments of a run. Each feed's assignments must be in feed order.
 pub(crate) fn judge(served: &[Served]) -> Opinion {
     let mut opinion = Opinion::new("ownership");
     let mut homes: BTreeMap<(&str, u64), &Served> = BTreeMap::new();
@@ -27,7 +27,7 @@ pub(crate) fn judge(served: &[Served]) -> Opinion {
         let known = homes.entry(key).or_insert(one);
         if known.home != one.home {
             opinion.violated(format!(
-                "{} belongs to node {} and to node {} in epoch {} (told by nodes {} and {})",
+                "{} belongs to node {} and to node {} in epoch {} (reported by nodes {} and {})",
                 one.sid, known.home, one.home, one.epoch, known.teller, one.teller
             ));
         }
@@ -41,7 +41,7 @@ pub(crate) fn judge(served: &[Served]) -> Opinion {
         moves += usize::from(one.epoch > *last);
         *last = one.epoch.max(*last);
     }
-    opinion.looked_at = format!("{} homes told, {moves} moves", served.len());
+    opinion.looked_at = format!("{} home assignments, {moves} moves", served.len());
     opinion
 }
 
@@ -59,24 +59,24 @@ mod tests {
     }
 
     #[test]
-    fn a_move_to_a_higher_epoch_is_sound() {
-        let told = [
+    fn accepts_a_new_home_at_a_higher_epoch() {
+        let assignments = [
             served(1, 1, 1),
             served(1, 2, 2),
             served(2, 1, 1),
             served(2, 2, 2),
         ];
-        assert_eq!(judge(&told).count, 0);
+        assert_eq!(judge(&assignments).count, 0);
     }
 
     #[test]
-    fn two_owners_of_one_epoch_are_found() {
+    fn detects_two_homes_in_one_epoch() {
         let opinion = judge(&[served(1, 1, 1), served(2, 1, 3)]);
         assert!(opinion.violations[0].contains("node 1 and to node 3"));
     }
 
     #[test]
-    fn an_epoch_that_goes_back_is_found() {
+    fn detects_a_decreasing_epoch() {
         assert_eq!(judge(&[served(1, 2, 2), served(1, 1, 1)]).count, 1);
     }
 }

@@ -1,4 +1,5 @@
-//! Rooms' and participants' metadata as registers: every key by version, a sample of them by search.
+//! Checks that room and participant metadata are linearizable registers. All keys are checked by
+//! version, and a sample also by search.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +8,16 @@ use super::versioned::{self, Access, Versions};
 use super::wgl::{self, Verdict};
 use crate::history::{Kind, Operation, spans};
 
-/// Keys that begin so have versions of their own that nothing but writes makes.
+/// Prefix of room keys, whose versions increase only through writes.
 pub(crate) const ROOMS: &str = "room ";
-/// What a read shows that found no such key.
+/// The value recorded for a read of a missing key.
 pub(crate) const ABSENT: &str = "(absent)";
-/// Keys with more operations are left to the versions.
+/// Maximum number of operations on a key for the search. Larger keys are checked only by version.
 const SEARCHED_MAX: usize = 400;
-/// Bounds the search of one key; some tenths of a second.
+/// Step limit for the search of one key, which takes a few tenths of a second.
 const STEPS_MAX: u64 = 400_000;
 
-/// The accesses of each key: operations `read` and `write`.
+/// Groups the history's `read` and `write` operations by key.
 pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>> {
     let mut keys: BTreeMap<String, Vec<Access>> = BTreeMap::new();
     for span in spans(operations) {
@@ -26,7 +27,7 @@ pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>
             _ => continue,
         };
         let kind = span.kind();
-        // What surely was not done, and a read without an answer, say nothing.
+        // Failed operations and reads without a response do not constrain the order.
         if kind == Kind::Fail || (!write && kind != Kind::Ok) {
             continue;
         }
@@ -50,7 +51,7 @@ pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>
     keys
 }
 
-/// Judges all keys by version and as many as `searched` of them by search; the two must agree.
+/// Checks all keys by version, and about `searched` keys by search.
 pub(crate) fn judge(operations: &[Operation], searched: usize) -> [Opinion; 2] {
     let keys = accesses(operations);
     let mut by_version = Opinion::new("registers by version");
@@ -78,7 +79,7 @@ pub(crate) fn judge(operations: &[Operation], searched: usize) -> [Opinion; 2] {
             Verdict::Violated(what) => by_search.violated(format!("{key}: {what}")),
             Verdict::Undecided => by_search
                 .undecided
-                .push(format!("{key}: the search did not end")),
+                .push(format!("{key}: the search reached its step limit")),
         }
     }
     by_search.looked_at = format!("{tried_operations} operations on {tried} keys");
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn both_judges_find_a_stale_read() {
+    fn both_checkers_detect_a_stale_read() {
         let sound = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_gone_is_found_by_both() {
+    fn both_checkers_detect_a_lost_key() {
         let gone = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_write_counts_and_a_failed_one_does_not() {
+    fn read_may_return_an_indeterminate_write_but_not_a_failed_one() {
         let lines = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),

@@ -1,28 +1,29 @@
-//! What was taken away stays away: after the acknowledgement of a removal no node lets the token in, and
-//! nothing that its participant sends is forwarded beyond a bound; after that of a permission's end
-//! nothing is published.
+//! Checks that acknowledged revocations hold.
 //!
-//! A node that is cut off from the majority keeps its calls and hears of no removal before it is back, so that the bound
-//! does not run meanwhile.
+//! After a removal, no node accepts the token, and forwarding of the participant's media stops
+//! within a time limit. After the publish permission is revoked, publishing fails.
+//!
+//! A node partitioned from the majority keeps its calls and cannot learn of removals. Partitioned
+//! time therefore does not count towards the limit.
 
 use std::collections::HashMap;
 
 use super::{Opinion, seconds};
 use crate::history::{Kind, Operation, spans};
 
-/// What somebody says so long after the acknowledgement of its removal may still be forwarded, in nanoseconds; time in
-/// which a node is cut off from the majority does not count.
+/// Maximum time for which media is still forwarded after an acknowledged removal, in nanoseconds.
+/// Time during a partition does not count.
 pub(crate) const FORWARDED_MAX: u64 = 2_000_000_000;
 
-/// The last that a removed participant said and anybody heard, whenever that was.
+/// The last packet of a removed participant that any subscriber received.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LastHeard {
     pub(crate) identity: String,
-    /// Nanoseconds of the history's clock.
+    /// Send time, in nanoseconds of the history's clock.
     pub(crate) said: u64,
 }
 
-/// How long between two times a node was cut off. Each cut: from when to when; they may overlap.
+/// Returns the time in `from..to` covered by the partition intervals `cuts`, which may overlap.
 fn cut_between(cuts: &[(u64, u64)], from: u64, to: u64) -> u64 {
     let mut sorted = cuts.to_vec();
     sorted.sort_unstable();
@@ -37,9 +38,9 @@ fn cut_between(cuts: &[(u64, u64)], from: u64, to: u64) -> u64 {
     total
 }
 
-/// Operations: `revoke` and `forbid` of a key, and `enter` and `publish` that use what the key stands for.
-/// `cuts`: when nodes were cut off from the majority, until all were well again.
-pub(crate) fn judge(operations: &[Operation], heard: &[LastHeard], cuts: &[(u64, u64)]) -> Opinion {
+/// Checks that `enter` fails after `revoke`, that `publish` fails after `forbid`, and that
+/// forwarding stops. `cuts` holds the start and recovery time of each partition.
+pub(crate) fn judge(operations: &[Operation], forwarded: &[LastHeard], cuts: &[(u64, u64)]) -> Opinion {
     let mut opinion = Opinion::new("revocation");
     let spans = spans(operations);
     let mut revoked: HashMap<&str, u64> = HashMap::new();
@@ -69,7 +70,7 @@ pub(crate) fn judge(operations: &[Operation], heard: &[LastHeard], cuts: &[(u64,
         tries += 1;
         if span.kind() == Kind::Ok {
             opinion.violated(format!(
-                "{} {} was allowed at node {} at {}, {} after it had been taken away",
+                "{} {} was allowed at node {} at {}, {} after the revocation",
                 span.invoke.f,
                 span.invoke.key,
                 span.invoke.node,
@@ -78,7 +79,7 @@ pub(crate) fn judge(operations: &[Operation], heard: &[LastHeard], cuts: &[(u64,
             ));
         }
     }
-    for last in heard {
+    for last in forwarded {
         let Some(acknowledged) = revoked.get(last.identity.as_str()) else {
             continue;
         };
@@ -86,7 +87,7 @@ pub(crate) fn judge(operations: &[Operation], heard: &[LastHeard], cuts: &[(u64,
         let cut = cut_between(cuts, *acknowledged, last.said);
         if after - cut > FORWARDED_MAX {
             opinion.violated(format!(
-                "what {} said {} after it had been removed was heard; nodes were cut off for {} of it",
+                "media that {} sent {} after its removal was forwarded; partitions cover {} of that time",
                 last.identity,
                 seconds(after),
                 seconds(cut)
@@ -94,10 +95,10 @@ pub(crate) fn judge(operations: &[Operation], heard: &[LastHeard], cuts: &[(u64,
         }
     }
     opinion.looked_at = format!(
-        "{} removals, {} ended permissions, {tries} later tries, {} last words",
+        "{} removals, {} revoked permissions, {tries} later attempts, {} last packets",
         revoked.len(),
         forbidden.len(),
-        heard.len()
+        forwarded.len()
     );
     opinion
 }
@@ -123,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_in_after_the_removal_is_found() {
+    fn detects_a_join_after_removal() {
         let lines = [
             ("revoke", Kind::Invoke),
             ("revoke", Kind::Ok),
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_race_or_an_unknown_removal_proves_nothing() {
+    fn accepts_a_join_when_the_removal_is_concurrent_or_indeterminate() {
         let race = [
             ("enter", Kind::Invoke),
             ("revoke", Kind::Invoke),
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn who_publishes_without_permission_is_found() {
+    fn detects_a_publish_after_the_permission_is_revoked() {
         let lines = [
             ("forbid", Kind::Invoke),
             ("forbid", Kind::Ok),
@@ -166,29 +167,29 @@ mod tests {
     }
 
     #[test]
-    fn who_speaks_long_after_the_removal_and_is_heard_is_found() {
+    fn detects_media_forwarded_too_long_after_removal() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
-        let heard = |after| LastHeard {
+        let forwarded = |after| LastHeard {
             identity: "mallory".to_owned(),
             said: operations[1].time + after,
         };
-        assert_eq!(judge(&operations, &[heard(FORWARDED_MAX)], &[]).count, 0);
+        assert_eq!(judge(&operations, &[forwarded(FORWARDED_MAX)], &[]).count, 0);
         assert_eq!(
-            judge(&operations, &[heard(FORWARDED_MAX + 1)], &[]).count,
+            judge(&operations, &[forwarded(FORWARDED_MAX + 1)], &[]).count,
             1
         );
     }
 
     #[test]
-    fn the_bound_does_not_run_while_a_node_is_cut_off() {
+    fn forwarding_limit_excludes_partitioned_time() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
         let acknowledged = operations[1].time;
-        let heard = |after| LastHeard {
+        let forwarded = |after| LastHeard {
             identity: "mallory".to_owned(),
             said: acknowledged + after,
         };
         let second = 1_000_000_000;
-        // The second one overlaps the first; together they last for the four seconds that follow.
+        // The two partitions overlap, and together cover 4 s after the removal.
         let cuts = [
             (acknowledged + second, acknowledged + 4 * second),
             (0, acknowledged + 2 * second),
@@ -198,11 +199,11 @@ mod tests {
             4 * second
         );
         let bound = FORWARDED_MAX + 4 * second;
-        assert_eq!(judge(&operations, &[heard(bound)], &cuts).count, 0);
-        assert_eq!(judge(&operations, &[heard(bound + 1)], &cuts).count, 1);
-        // A cut that was over before, or that began afterwards, excuses nothing.
+        assert_eq!(judge(&operations, &[forwarded(bound)], &cuts).count, 0);
+        assert_eq!(judge(&operations, &[forwarded(bound + 1)], &cuts).count, 1);
+        // Partitions before the removal or after the packet do not extend the limit.
         let others = [(0, acknowledged), (acknowledged + 9 * second, u64::MAX)];
-        let late = heard(FORWARDED_MAX + 1);
+        let late = forwarded(FORWARDED_MAX + 1);
         assert_eq!(judge(&operations, &[late], &others).count, 1);
     }
 }

@@ -1,39 +1,39 @@
-//! Who is in a room: whoever was let in and did not leave is there, whoever left is not, and nobody is
-//! there who did not ask to be.
+//! Checks room membership as a set. Participants that joined and stayed must be present.
+//! Participants that left or never joined must be absent.
 
 use std::collections::BTreeSet;
 
 use super::Opinion;
 use crate::history::{Kind, Operation, spans};
 
-/// What a node says is there at the end.
+/// The final read of the room at one node.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Scan {
     pub(crate) node: u64,
     /// Identities in the room.
     pub(crate) present: BTreeSet<String>,
-    /// Those of them that publish.
+    /// Identities that publish a track.
     pub(crate) publishing: BTreeSet<String>,
 }
 
-/// Operations `join`, `publish` and `leave` of unique identities (`value`) against a scan of every node;
-/// `stayed` are those whose client was connected to the end.
+/// Compares the `join`, `announce` and `leave` operations with each node's final read. `stayed`
+/// holds the identities that were connected until the end.
 pub(crate) fn judge(
     operations: &[Operation],
     stayed: &BTreeSet<String>,
     scans: &[Scan],
 ) -> Opinion {
     let mut opinion = Opinion::new("membership");
-    let (mut asked, mut joined, mut left, mut published) = Default::default();
+    let (mut invoked, mut joined, mut left, mut published) = Default::default();
     type Set<'a> = BTreeSet<&'a str>;
-    let sets: [&mut Set<'_>; 4] = [&mut asked, &mut joined, &mut left, &mut published];
-    let [asked, joined, left, published] = sets;
+    let sets: [&mut Set<'_>; 4] = [&mut invoked, &mut joined, &mut left, &mut published];
+    let [invoked, joined, left, published] = sets;
     for span in spans(operations) {
         let value = span.invoke.value.as_str();
         let is_done = span.kind() == Kind::Ok;
         match (&*span.invoke.f, is_done) {
             ("join", done) => {
-                asked.insert(value);
+                invoked.insert(value);
                 if done {
                     joined.insert(value);
                 }
@@ -53,35 +53,35 @@ pub(crate) fn judge(
             let identity = identity.as_str();
             if joined.contains(identity) && !scan.present.contains(identity) {
                 opinion.violated(format!(
-                    "{identity} joined and did not leave, but node {node} does not know"
+                    "{identity} joined and did not leave, but node {node} does not list it"
                 ));
             }
             if published.contains(identity) && !scan.publishing.contains(identity) {
                 opinion.violated(format!(
-                    "{identity} publishes, but node {node} does not know"
+                    "{identity} publishes, but node {node} does not list it"
                 ));
             }
         }
         for identity in &scan.present {
             if left.contains(identity.as_str()) {
-                opinion.violated(format!("{identity} left, but is there as node {node} says"));
+                opinion.violated(format!("{identity} left, but node {node} lists it"));
             }
-            if !asked.contains(identity.as_str()) {
+            if !invoked.contains(identity.as_str()) {
                 opinion.violated(format!(
-                    "{identity} is there as node {node} says, but never joined"
+                    "{identity} is listed by node {node}, but never joined"
                 ));
             }
         }
     }
     opinion.looked_at = format!(
-        "{} joins, {} leaves, {} who stayed, {} scans",
+        "{} joins, {} leaves, {} stayed, {} scans",
         joined.len(),
         left.len(),
         stayed.len(),
         scans.len()
     );
     if scans.is_empty() {
-        opinion.undecided.push("no node was asked".to_owned());
+        opinion.undecided.push("no node was queried".to_owned());
     }
     opinion
 }
@@ -115,28 +115,28 @@ mod tests {
         }
     }
 
-    fn stayed(who: &[&str]) -> BTreeSet<String> {
-        who.iter().map(|one| (*one).to_owned()).collect()
+    fn stayed(identities: &[&str]) -> BTreeSet<String> {
+        identities.iter().map(|one| (*one).to_owned()).collect()
     }
 
     #[test]
-    fn who_stayed_is_there_and_who_left_is_not() {
+    fn final_membership_must_match_joins_and_leaves() {
         let operations = history(&[
             ("join", "a", Kind::Ok),
             ("join", "b", Kind::Ok),
             ("leave", "b", Kind::Ok),
             ("join", "c", Kind::Info),
         ]);
-        let sound = |present: &[&str]| judge(&operations, &stayed(&["a"]), &[scan(present)]).count;
-        assert_eq!(sound(&["a"]), 0);
-        assert_eq!(sound(&["a", "c"]), 0);
-        assert_eq!(sound(&[]), 1);
-        assert_eq!(sound(&["a", "b"]), 1);
-        assert_eq!(sound(&["a", "nobody"]), 1);
+        let violations = |present: &[&str]| judge(&operations, &stayed(&["a"]), &[scan(present)]).count;
+        assert_eq!(violations(&["a"]), 0);
+        assert_eq!(violations(&["a", "c"]), 0);
+        assert_eq!(violations(&[]), 1);
+        assert_eq!(violations(&["a", "b"]), 1);
+        assert_eq!(violations(&["a", "phantom"]), 1);
     }
 
     #[test]
-    fn a_lost_track_is_found() {
+    fn detects_a_lost_track() {
         let operations = history(&[("join", "a", Kind::Ok), ("announce", "a", Kind::Ok)]);
         assert_eq!(
             judge(&operations, &stayed(&["a"]), &[scan(&["a"])]).count,

@@ -1,12 +1,16 @@
-//! Linearizability of registers whose every answer carries the version it speaks of: a sort instead of
-//! a search, so that hundreds of thousands of operations take a fraction of a second.
+//! Linearizability checker for registers whose responses carry a version. It sorts instead of
+//! searching, and checks hundreds of thousands of operations in under a second.
 //!
-//! What must hold of one key (`docs/testing.md` names the source of each rule): a version belongs to one
-//! write; a read equals the last write at or below its version; what is invoked after an answer speaks of
-//! no smaller version, and a write of a greater one; nothing is seen before it was invoked; and, where
-//! nothing but writes makes versions, each gap is explained by a write of unknown outcome: otherwise an
-//! acknowledged change has vanished, or a write was applied twice. A server that lies consistently about versions passes; [`super::wgl`]
-//! does not look at them.
+//! The rules for one key (`docs/testing.md` names their sources):
+//!
+//! - Each version belongs to one write.
+//! - A read returns the last write at or below its version.
+//! - An operation invoked after a response has at least that version; a write has a greater one.
+//! - No value is read before its write is invoked.
+//! - If only writes create versions, each gap needs a write of unknown outcome. Otherwise a write
+//!   was lost or applied twice.
+//!
+//! Consistently wrong versions pass this checker. [`super::wgl`] ignores versions.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,15 +20,15 @@ use super::seconds;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Access {
     pub(crate) write: bool,
-    /// What was written or read; written values are unique.
+    /// The value written or read. Written values are unique.
     pub(crate) value: String,
-    /// When it was invoked.
+    /// Invocation time.
     pub(crate) call: u64,
-    /// When it returned; [`u64::MAX`] for an unknown outcome.
+    /// Completion time, or [`u64::MAX`] for an unknown outcome.
     pub(crate) ret: u64,
-    /// What the answer said; none where there was no answer, or the answer spoke of a later write.
+    /// The version in the response. `None` if there was no response, or it reflected a later write.
     pub(crate) version: Option<u64>,
-    /// Who was asked.
+    /// The node that received the request.
     pub(crate) node: u64,
 }
 
@@ -33,7 +37,7 @@ impl Access {
         self.ret == u64::MAX
     }
 
-    fn told(&self) -> String {
+    fn describe(&self) -> String {
         let what = if self.write { "write" } else { "read" };
         let version = self
             .version
@@ -52,34 +56,35 @@ impl Access {
     }
 }
 
-/// Where versions of a key come from.
+/// How a key's version increases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Versions {
-    /// From writes alone: each is a write.
+    /// Only writes increase the version.
     Dense,
-    /// From other changes too, so that a gap means nothing.
+    /// Other changes also increase the version, so gaps are normal.
     Sparse,
 }
 
-/// What is wrong with the accesses of one key.
+/// Returns the violations among the accesses of one key.
 pub(crate) fn check(accesses: &[Access], versions: Versions) -> Vec<String> {
-    let mut found = Vec::new();
-    let writes = by_version(accesses, versions, &mut found);
-    values(accesses, &writes, &mut found);
-    real_time(accesses, &mut found);
+    let mut violations = Vec::new();
+    let writes = by_version(accesses, versions, &mut violations);
+    values(accesses, &writes, &mut violations);
+    real_time(accesses, &mut violations);
     if versions == Versions::Dense {
-        gaps(accesses, &writes, &mut found);
+        gaps(accesses, &writes, &mut violations);
     }
-    found
+    violations
 }
 
 type Writes<'a> = BTreeMap<u64, &'a Access>;
 
-/// Which write each version is, from acknowledgements and, of writes of unknown outcome, from what reads saw.
+/// Maps each version to its write. A write of unknown outcome takes its version from reads of its
+/// value.
 fn by_version<'a>(
     accesses: &'a [Access],
     versions: Versions,
-    found: &mut Vec<String>,
+    violations: &mut Vec<String>,
 ) -> Writes<'a> {
     let mut writes = Writes::new();
     let mut unknown: HashMap<&str, &Access> = HashMap::new();
@@ -89,10 +94,10 @@ fn by_version<'a>(
             continue;
         };
         if let Some(other) = writes.insert(version, access) {
-            found.push(format!(
+            violations.push(format!(
                 "version {version} was acknowledged for two writes: {} and {}",
-                other.told(),
-                access.told()
+                other.describe(),
+                access.describe()
             ));
         }
     }
@@ -113,17 +118,17 @@ fn by_version<'a>(
                 if versions == Versions::Dense
                     && let Some(other) = writes.insert(version, write)
                 {
-                    found.push(format!(
-                        "version {version} is {} for one and {} for another",
-                        other.told(),
-                        read.told()
+                    violations.push(format!(
+                        "version {version} belongs to both {} and {}",
+                        other.describe(),
+                        read.describe()
                     ));
                 }
             }
             Some(first) if versions == Versions::Dense && *first != version => {
-                found.push(format!(
+                violations.push(format!(
                     "{} was applied twice: seen at versions {first} and {version}",
-                    write.told()
+                    write.describe()
                 ));
             }
             Some(_) => {}
@@ -132,25 +137,25 @@ fn by_version<'a>(
     writes
 }
 
-/// Reads equal the state at their version, and nothing is seen before it was invoked.
-fn values(accesses: &[Access], writes: &Writes<'_>, found: &mut Vec<String>) {
-    let mut asked: HashMap<&str, &Access> = HashMap::new();
+/// Checks that each read returns the value at its version, and does not precede that value's write.
+fn values(accesses: &[Access], writes: &Writes<'_>, violations: &mut Vec<String>) {
+    let mut by_value: HashMap<&str, &Access> = HashMap::new();
     for write in accesses.iter().filter(|access| access.write) {
-        asked.insert(&write.value, write);
+        by_value.insert(&write.value, write);
     }
     for read in accesses.iter().filter(|access| !access.write) {
         let Some(version) = read.version else {
             continue;
         };
-        let Some(write) = asked.get(read.value.as_str()) else {
-            found.push(format!("{}: nobody wrote that", read.told()));
+        let Some(write) = by_value.get(read.value.as_str()) else {
+            violations.push(format!("{}: value was never written", read.describe()));
             continue;
         };
         if read.ret < write.call {
-            found.push(format!(
+            violations.push(format!(
                 "{} was seen before its {}",
-                read.told(),
-                write.told()
+                read.describe(),
+                write.describe()
             ));
         }
         let Some((at, last)) = writes.range(..=version).next_back() else {
@@ -159,17 +164,18 @@ fn values(accesses: &[Access], writes: &Writes<'_>, found: &mut Vec<String>) {
         let is_older = write.version.is_some_and(|own| own < *at);
         let is_newer = write.version.is_some_and(|own| own > version);
         if last.value != read.value && (is_older || is_newer) {
-            found.push(format!(
+            violations.push(format!(
                 "{}, but version {at} is the {}",
-                read.told(),
-                last.told()
+                read.describe(),
+                last.describe()
             ));
         }
     }
 }
 
-/// What is invoked after another has returned speaks of no smaller version.
-fn real_time(accesses: &[Access], found: &mut Vec<String>) {
+/// Checks real-time order: an operation invoked after another completed must not have a lower
+/// version.
+fn real_time(accesses: &[Access], violations: &mut Vec<String>) {
     let mut called: Vec<(u64, &Access)> = accesses
         .iter()
         .filter_map(|access| Some((access.version?, access)))
@@ -194,17 +200,17 @@ fn real_time(accesses: &[Access], found: &mut Vec<String>) {
             } else {
                 "a stale read"
             };
-            found.push(format!(
+            violations.push(format!(
                 "{what}: {} was invoked after {} had returned",
-                access.told(),
-                earlier.told()
+                access.describe(),
+                earlier.describe()
             ));
         }
     }
 }
 
-/// Each version without a known write is one of unknown outcome, or of an answer without version.
-fn gaps(accesses: &[Access], writes: &Writes<'_>, found: &mut Vec<String>) {
+/// Checks that enough writes of unknown version exist to explain the gaps between versions.
+fn gaps(accesses: &[Access], writes: &Writes<'_>, violations: &mut Vec<String>) {
     let (Some((first, _)), Some(last)) = (
         writes.first_key_value(),
         accesses.iter().filter_map(|access| access.version).max(),
@@ -220,8 +226,8 @@ fn gaps(accesses: &[Access], writes: &Writes<'_>, found: &mut Vec<String>) {
         .filter(|access| access.write && !known.contains(access.value.as_str()))
         .count();
     if gaps > open {
-        found.push(format!(
-            "{gaps} of the versions {first} to {last} are no write that is known, but only {open} writes have \
+        violations.push(format!(
+            "{gaps} of the versions {first} to {last} match no known write, but only {open} writes have \
              an unknown outcome"
         ));
     }

@@ -1,26 +1,25 @@
-//! Linearizability of a register without looking at versions, after Wing and Gong with Lowe's memory of
-//! configurations: a second opinion that a server cannot talk out of its mind.
+//! Linearizability checker that does not rely on the server's versions: Wing and Gong's search with
+//! Lowe's memoization.
 //!
-//! The search is exponential in how many operations are open at once, so it is given keys of some
-//! hundred operations by a few clients. Where it does not end within its steps it says so: undecided
-//! is not passed.
+//! The search is exponential in the number of concurrent operations, so it gets keys with a few
+//! hundred operations. If it reaches its step limit, the result is undecided, which does not pass.
 
 use std::collections::HashSet;
 
 use super::versioned::Access;
 
-/// What the search came to.
+/// Result of the linearizability search.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// There is an order that explains every answer.
+    /// A sequential order explains every response.
     Linearizable,
-    /// There is none. The operation at which every attempt got stuck that came furthest.
+    /// No valid order exists. Describes the operation that blocked the deepest attempt.
     Violated(String),
-    /// The search did not end within so many steps.
+    /// The search reached its step limit.
     Undecided,
 }
 
-/// A call or a return, in a list that operations leave when they are placed.
+/// A call or return event in the linked list of operations that are not yet linearized.
 #[derive(Clone, Copy)]
 struct Entry {
     operation: usize,
@@ -34,30 +33,30 @@ const HEAD: usize = 0;
 
 struct List {
     entries: Vec<Entry>,
-    /// Entry of each operation's call and return.
-    places: Vec<(usize, usize)>,
+    /// Indices of each operation's call and return entries.
+    positions: Vec<(usize, usize)>,
 }
 
 impl List {
     fn new(accesses: &[Access]) -> Self {
-        let mut moments: Vec<(u64, bool, usize)> = Vec::new();
+        let mut events: Vec<(u64, bool, usize)> = Vec::new();
         for (operation, access) in accesses.iter().enumerate() {
-            moments.push((access.call, true, operation));
-            moments.push((access.ret, false, operation));
+            events.push((access.call, true, operation));
+            events.push((access.ret, false, operation));
         }
-        // Of one moment calls come first: such operations overlap.
-        moments.sort_by_key(|(at, is_call, _)| (*at, !is_call));
-        let mut places = vec![(0, 0); accesses.len()];
+        // At equal times, calls sort before returns, so that the operations count as concurrent.
+        events.sort_by_key(|(at, is_call, _)| (*at, !is_call));
+        let mut positions = vec![(0, 0); accesses.len()];
         let mut entries = vec![Entry {
             operation: usize::MAX,
             is_call: false,
             previous: HEAD,
             next: 1,
         }];
-        let count = moments.len();
-        for (number, (_, is_call, operation)) in (1..).zip(moments) {
-            let place = &mut places[operation];
-            *if is_call { &mut place.0 } else { &mut place.1 } = number;
+        let count = events.len();
+        for (number, (_, is_call, operation)) in (1..).zip(events) {
+            let position = &mut positions[operation];
+            *if is_call { &mut position.0 } else { &mut position.1 } = number;
             entries.push(Entry {
                 operation,
                 is_call,
@@ -69,7 +68,7 @@ impl List {
         if count == 0 {
             entries[HEAD].next = HEAD;
         }
-        Self { entries, places }
+        Self { entries, positions }
     }
 
     fn unlink(&mut self, at: usize) {
@@ -85,19 +84,20 @@ impl List {
     }
 
     fn lift(&mut self, operation: usize) {
-        let (call, ret) = self.places[operation];
+        let (call, ret) = self.positions[operation];
         self.unlink(call);
         self.unlink(ret);
     }
 
-    fn put_back(&mut self, operation: usize) {
-        let (call, ret) = self.places[operation];
+    fn unlift(&mut self, operation: usize) {
+        let (call, ret) = self.positions[operation];
         self.relink(ret);
         self.relink(call);
     }
 }
 
-/// Looks for an order of the accesses of one key. The register is empty at first; `steps_max` bounds the search.
+/// Searches for a linearization of one key's accesses, in at most `steps_max` steps. The register
+/// starts empty.
 pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
     let mut values: Vec<&str> = vec![""];
     let numbers: Vec<usize> = accesses
@@ -112,10 +112,10 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
         .collect();
     let mut list = List::new(accesses);
     let mut seen: HashSet<(Vec<u64>, usize)> = HashSet::new();
-    let mut placed = vec![0_u64; accesses.len().div_ceil(64)];
+    let mut linearized = vec![0_u64; accesses.len().div_ceil(64)];
     let mut stack: Vec<(usize, usize)> = Vec::new();
     let (mut state, mut steps, mut furthest) = (0, 0, (0, 0));
-    // Operations of unknown outcome need not be placed.
+    // Operations of unknown outcome need not be linearized.
     let mut missing = accesses.iter().filter(|one| one.ret != u64::MAX).count();
     let mut at = list.entries[HEAD].next;
     while missing > 0 {
@@ -129,10 +129,10 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
             let number = numbers[entry.operation];
             let is_legal = access.write || number == state;
             let next_state = if access.write { number } else { state };
-            let mut with = placed.clone();
+            let mut with = linearized.clone();
             with[entry.operation / 64] |= 1 << (entry.operation % 64);
             if is_legal && seen.insert((with.clone(), next_state)) {
-                placed = with;
+                linearized = with;
                 stack.push((entry.operation, state));
                 state = next_state;
                 missing -= usize::from(access.ret != u64::MAX);
@@ -143,18 +143,19 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
             }
             continue;
         }
-        // The return of an operation that is not placed, or the end: the last choice was wrong.
+        // Backtrack: this is the list's end, or the return of an operation that is not yet
+        // linearized.
         if stack.len() >= furthest.0 {
             furthest = (stack.len(), entry.operation);
         }
         let Some((operation, before)) = stack.pop() else {
             return Verdict::Violated(stuck(accesses, furthest.1));
         };
-        placed[operation / 64] &= !(1 << (operation % 64));
+        linearized[operation / 64] &= !(1 << (operation % 64));
         state = before;
         missing += usize::from(accesses[operation].ret != u64::MAX);
-        list.put_back(operation);
-        at = list.entries[list.places[operation].0].next;
+        list.unlift(operation);
+        at = list.entries[list.positions[operation].0].next;
     }
     Verdict::Linearizable
 }
@@ -162,7 +163,7 @@ pub(crate) fn check(accesses: &[Access], steps_max: u64) -> Verdict {
 fn stuck(accesses: &[Access], operation: usize) -> String {
     match accesses.get(operation) {
         Some(access) => format!("no order explains {access:?}"),
-        None => "no order explains all answers".to_owned(),
+        None => "no order explains all responses".to_owned(),
     }
 }
 
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_is_found() {
+    fn detects_a_stale_read() {
         let history = [
             access(true, "a", 0, 1),
             access(true, "b", 2, 3),
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_write_may_happen_late_or_never() {
+    fn indeterminate_write_may_take_effect_late_or_never() {
         let never = [
             access(true, "a", 0, 1),
             access(true, "b", 2, u64::MAX),
@@ -228,14 +229,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_update_is_found_among_many() {
+    fn detects_a_lost_update_in_a_long_history() {
         let mut history = Vec::new();
         for number in 0..60_u64 {
             let value = format!("v{number}");
             history.push(access(true, &value, number * 10, number * 10 + 12));
             history.push(access(false, &value, number * 10 + 13, number * 10 + 14));
         }
-        // Reads and the writes after them overlap, so this holds.
+        // Each read overlaps the next write, so the history is linearizable.
         history.retain(|one| one.write || one.call % 20 == 3);
         assert_eq!(check(&history, STEPS), Verdict::Linearizable);
         history.push(access(false, "v7", 900, 901));
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_that_takes_too_long_is_undecided() {
+    fn search_is_undecided_at_the_step_limit() {
         let mut history: Vec<Access> = (0..40)
             .map(|number| access(true, &format!("v{number}"), 0, 100))
             .collect();

@@ -1,5 +1,5 @@
-//! The clients of a run: processes on LiveKit's own SDKs, driven over JSON lines and believed as to what
-//! they saw and when. Their programs stand in `tests/interop`.
+//! Test clients ("agents"): processes that run LiveKit's SDKs and exchange JSON lines with the
+//! harness. Their programs are in `tests/interop`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ impl Kind {
     }
 }
 
-/// Sound or picture.
+/// The kind of a media stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Media {
@@ -64,7 +64,7 @@ pub(crate) enum Media {
 impl Media {
     pub(crate) const ALL: [Self; 2] = [Self::Audio, Self::Video];
 
-    /// Time between two marks of an undisturbed stream.
+    /// Returns the interval between progress timestamps of an undisturbed stream.
     pub(crate) fn cadence_ms(self) -> Ms {
         match self {
             Self::Audio => 20.0,
@@ -73,7 +73,7 @@ impl Media {
     }
 }
 
-/// A line of an agent.
+/// One JSON line of an agent's output.
 #[derive(Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 enum Line {
@@ -95,7 +95,7 @@ enum Line {
     },
 }
 
-/// Something that an SDK told its user.
+/// An event that an SDK emitted to the application.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Event {
     pub(crate) at: Ms,
@@ -115,20 +115,20 @@ pub(crate) struct Numbered {
     pub(crate) at: Ms,
 }
 
-/// What an agent saw since the last [`Agent::forget`].
+/// An agent's observations since the last [`Agent::discard_before`].
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Seen {
     pub(crate) events: Vec<Event>,
-    /// When the stream of a publisher last moved on, in order.
+    /// Times at which each stream made progress, by media kind and publisher.
     pub(crate) stamps: BTreeMap<(Media, String), Vec<Ms>>,
     pub(crate) received: BTreeMap<String, Vec<Numbered>>,
     /// Messages that the SDK accepted.
     pub(crate) sent: Vec<Numbered>,
-    /// Messages that it refused.
+    /// Numbers of the messages that the SDK refused to send.
     pub(crate) unsent: Vec<u64>,
 }
 
-/// A client's process. What it saw has two owners, the reading task and the judge, and so a lock.
+/// A client process. The stdout reader task and the checker share its observations through a lock.
 pub(crate) struct Agent {
     pub(crate) index: usize,
     pub(crate) kind: Kind,
@@ -139,8 +139,8 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Starts the process in its namespace and waits until it takes orders. The folder gets its log, and may
-    /// have the nodes' names and certificate.
+    /// Starts the process in its namespace and waits until it is ready. `folder` receives the log,
+    /// and may contain a hosts file and a TLS certificate.
     pub(crate) async fn start(
         names: Names,
         index: usize,
@@ -158,7 +158,8 @@ impl Agent {
             .join("hosts")
             .exists()
             .then_some([Path::new(wrapper), folder]);
-        // Clients go back to niceness 0. Chromium sets a page's main thread to 0, and threads ahead would starve it.
+        // Reset clients to niceness 0. Chromium sets a page's main thread to 0, and higher-priority
+        // threads would starve it.
         let mut child = Command::new("nice")
             .args(["-n", &AHEAD.to_string()])
             .args(["ip", "netns", "exec", &names.client(index)])
@@ -170,7 +171,7 @@ impl Agent {
             .stderr(log)
             .kill_on_drop(true)
             .spawn()
-            .context("the clients need what `make setup` installs")?;
+            .context("cannot start the client: run `make setup`")?;
         let stdin = child.stdin.take().context("a piped stdin")?;
         let stdout = child.stdout.take().context("a piped stdout")?;
         let seen: Arc<Mutex<Seen>> = Arc::default();
@@ -178,9 +179,9 @@ impl Agent {
         tokio::spawn(async move {
             let mut lines = BufReader::new(stdout).lines();
             while let Ok(Some(line)) = lines.next_line().await {
-                // The SDKs print lines of their own, too.
+                // Skip the SDKs' own output.
                 if let Ok(line) = serde_json::from_str(&line) {
-                    into.lock().expect("no holder panics").take(line);
+                    into.lock().expect("no holder panics").record(line);
                 }
             }
         });
@@ -198,7 +199,7 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Orders it to join and waits until it has published.
+    /// Joins the room and waits until the agent has published.
     pub(crate) async fn join(
         &mut self,
         url: &str,
@@ -206,13 +207,13 @@ impl Agent {
         hears: Option<&[String]>,
         pause_ms: u64,
     ) -> Result<()> {
-        let asked = now_ms();
-        self.order(
+        let requested = now_ms();
+        self.send(
             &json!({ "do": "join", "url": url, "token": token, "hears": hears, "pause": pause_ms }),
         )
         .await?;
         let event = self
-            .wait_for(asked, Duration::from_secs(40), &["joined", "join_failed"])
+            .wait_for(requested, Duration::from_secs(40), &["joined", "join_failed"])
             .await?;
         if event.name == "join_failed" {
             bail!("{} did not join: {:?}", self.identity, event.text);
@@ -220,29 +221,29 @@ impl Agent {
         Ok(())
     }
 
-    /// Orders it to leave and waits until it has.
+    /// Leaves the room and waits for the confirmation.
     pub(crate) async fn leave(&mut self) -> Result<()> {
-        let asked = now_ms();
-        self.order(&json!({ "do": "leave" })).await?;
-        self.wait_for(asked, Duration::from_secs(15), &["left"])
+        let requested = now_ms();
+        self.send(&json!({ "do": "leave" })).await?;
+        self.wait_for(requested, Duration::from_secs(15), &["left"])
             .await?;
         Ok(())
     }
 
-    /// Lets it leave and end; kills it if it does not.
+    /// Stops the agent, and kills it if it does not exit within 10 s.
     pub(crate) async fn quit(mut self) {
-        let asked = self.order(&json!({ "do": "quit" })).await;
+        let requested = self.send(&json!({ "do": "quit" })).await;
         let ended = tokio::time::timeout(Duration::from_secs(10), self.child.wait()).await;
-        if asked.is_err() || ended.is_err() {
+        if requested.is_err() || ended.is_err() {
             let _ = self.child.kill().await;
         }
     }
 
-    async fn order(&mut self, order: &serde_json::Value) -> Result<()> {
+    async fn send(&mut self, command: &serde_json::Value) -> Result<()> {
         self.stdin
-            .write_all(format!("{order}\n").as_bytes())
+            .write_all(format!("{command}\n").as_bytes())
             .await
-            .with_context(|| format!("{} has ended", self.identity))
+            .with_context(|| format!("{} has exited", self.identity))
     }
 
     async fn wait_for(&self, since: Ms, limit: Duration, names: &[&str]) -> Result<Event> {
@@ -266,19 +267,19 @@ impl Agent {
         )
     }
 
-    /// Looks at what it has seen.
-    pub(crate) fn with<T>(&self, look: impl FnOnce(&Seen) -> T) -> T {
-        look(&self.seen.lock().expect("no holder panics"))
+    /// Runs a closure on the agent's observations.
+    pub(crate) fn with<T>(&self, inspect: impl FnOnce(&Seen) -> T) -> T {
+        inspect(&self.seen.lock().expect("no holder panics"))
     }
 
-    /// Forgets everything before `at`.
+    /// Discards observations older than `at`.
     pub(crate) fn forget(&self, at: Ms) {
         self.seen.lock().expect("no holder panics").forget(at);
     }
 }
 
 impl Seen {
-    fn take(&mut self, line: Line) {
+    fn record(&mut self, line: Line) {
         let zip = |n: Vec<u64>, at: Vec<Ms>| {
             n.into_iter()
                 .zip(at)
@@ -311,7 +312,7 @@ impl Seen {
         self.unsent.clear();
     }
 
-    /// When the stream of a publisher last moved on.
+    /// Returns the last time at which a publisher's stream made progress.
     pub(crate) fn last(&self, media: Media, sender: &str) -> Option<Ms> {
         self.stamps
             .get(&(media, sender.to_owned()))
@@ -325,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_an_agent_are_kept_and_forgotten() -> Result<()> {
+    fn agent_output_is_recorded_and_pruned_by_time() -> Result<()> {
         let mut seen = Seen::default();
         for line in [
             r#"{"kind":"event","at":5,"name":"reconnected","who":null,"sid":"PA_x"}"#,
@@ -333,7 +334,7 @@ mod tests {
             r#"{"kind":"data","sender":"b","n":[1,2],"at":[10,60]}"#,
             r#"{"kind":"sent","n":[7],"at":[50],"failed":[8]}"#,
         ] {
-            seen.take(serde_json::from_str(line)?);
+            seen.record(serde_json::from_str(line)?);
         }
         assert_eq!(seen.last(Media::Audio, "b"), Some(30.0));
         assert_eq!(seen.last(Media::Video, "b"), None);

@@ -1,11 +1,11 @@
-//! When the survivors knew, from what they say themselves: their logs.
+//! Reads the failure detection time from the logs of the surviving nodes.
 
 use crate::clock::{Ms, wall_ms};
 
-/// Lines that mean that a peer was noticed to be gone.
+/// Log messages that show that a peer's failure was detected.
 const NOTICES: [&str; 2] = ["mesh link is down", "node is lost"];
 
-/// From the fault to the first notice of `victim` in the logs of others.
+/// Returns the time from the fault until another node first logged the failure of `victim`.
 pub(crate) fn from_logs(logs: &[String], victim: u64, fault: Ms) -> Option<Ms> {
     let began = wall_ms(fault);
     let peer = format!("peer={victim}");
@@ -13,7 +13,7 @@ pub(crate) fn from_logs(logs: &[String], victim: u64, fault: Ms) -> Option<Ms> {
         .flat_map(|log| log.lines())
         .filter(|line| NOTICES.iter().any(|notice| line.contains(notice)))
         .filter(|line| line.split_whitespace().any(|word| word == peer))
-        .filter_map(wall_of)
+        .filter_map(parse_timestamp)
         .map(|at| at - began)
         // A log line is stamped to the microsecond, the fault to the millisecond.
         .filter(|after| *after > -1.0)
@@ -21,8 +21,8 @@ pub(crate) fn from_logs(logs: &[String], victim: u64, fault: Ms) -> Option<Ms> {
         .map(|after| after.max(0.0))
 }
 
-/// Milliseconds since 1970 of a log line's `2026-11-24T10:26:31.822012Z`.
-fn wall_of(line: &str) -> Option<f64> {
+/// Parses a log line's timestamp, such as `2026-11-24T10:26:31.822012Z`, into Unix milliseconds.
+fn parse_timestamp(line: &str) -> Option<f64> {
     let stamp = line.split_whitespace().next()?.strip_suffix('Z')?;
     let (date, time) = stamp.split_once('T')?;
     let mut date = date.split('-').map(|part| part.parse::<i64>().ok());
@@ -31,7 +31,7 @@ fn wall_of(line: &str) -> Option<f64> {
     let hours: f64 = time.next()?.parse().ok()?;
     let minutes: f64 = time.next()?.parse().ok()?;
     let seconds: f64 = time.next()?.parse().ok()?;
-    // Days since 1970 with years that begin in March, so that the leap day is a year's last.
+    // Count days since 1970. Years start in March here, which puts the leap day last.
     let (year, month) = if month > 2 {
         (year, month - 3)
     } else {
@@ -48,17 +48,17 @@ mod tests {
     use crate::clock::now_ms;
 
     #[test]
-    fn log_times_are_read() {
-        assert_eq!(wall_of("1970-01-01T00:00:00.000000Z INFO x"), Some(0.0));
+    fn parses_log_timestamps() {
+        assert_eq!(parse_timestamp("1970-01-01T00:00:00.000000Z INFO x"), Some(0.0));
         assert_eq!(
-            wall_of("2024-02-29T12:00:00.500000Z x"),
+            parse_timestamp("2024-02-29T12:00:00.500000Z x"),
             Some(1_709_208_000_500.0)
         );
-        assert_eq!(wall_of("no time at all"), None);
+        assert_eq!(parse_timestamp("no time at all"), None);
     }
 
     #[test]
-    fn only_a_notice_of_the_victim_after_the_fault_counts() {
+    fn detection_time_ignores_other_peers_and_earlier_log_lines() {
         let log = |peer: u64| {
             format!("2024-02-29T12:00:00.500000Z  INFO m: mesh link is down peer={peer} reason=x")
         };

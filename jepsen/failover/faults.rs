@@ -1,4 +1,4 @@
-//! The damage: what is done to whom, and how it is undone.
+//! The faults of `chaos failover`: target selection, injection and healing.
 
 use std::time::Duration;
 
@@ -15,17 +15,17 @@ use crate::lab::{NODES, Network};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Fault {
-    /// SIGKILL of a node that does not lead.
+    /// SIGKILL of a follower.
     KillFollower,
     /// SIGKILL of the leader.
     KillLeader,
     /// SIGSTOP of a node, SIGCONT after the others have taken over.
     Freeze,
-    /// A node loses its network, peers and clients, for a while.
+    /// Temporary partition of a node from its peers and clients.
     CutNode,
-    /// Two nodes lose each other; clients reach both.
+    /// Partition between two nodes. Clients reach both.
     CutLink,
-    /// A node hands its people over and stops.
+    /// A node moves its participants to other nodes and stops.
     Drain,
 }
 
@@ -50,7 +50,7 @@ impl Fault {
         }
     }
 
-    /// Why this fault cannot be had; `None` if it can.
+    /// Returns the reason why this fault is unavailable, if any.
     pub(crate) fn missing(self) -> Option<String> {
         if self != Self::Drain {
             return None;
@@ -67,7 +67,7 @@ impl Fault {
         }
     }
 
-    /// How long it lasts before it is undone within the window; `None`: until the window is over.
+    /// Returns the fault's duration, or `None` if it lasts for the whole measurement window.
     pub(crate) fn lasts(self) -> Option<Duration> {
         match self {
             Self::Freeze | Self::CutNode | Self::CutLink => Some(Duration::from_secs(4)),
@@ -75,7 +75,7 @@ impl Fault {
         }
     }
 
-    /// Whom the round hits. Rounds go round the followers; others take leader and followers in turn.
+    /// Selects the target of a round, rotating through the eligible nodes or links.
     pub(crate) fn target(self, round: u32, leader: u64) -> Touched {
         let followers: Vec<u64> = (1..=NODES).filter(|id| *id != leader).collect();
         let turn = usize::try_from(round).unwrap_or(0);
@@ -99,7 +99,7 @@ impl Fault {
         }
     }
 
-    /// Does it; returns the moment it came.
+    /// Injects the fault and returns the injection time.
     pub(crate) fn inject(
         self,
         touched: Touched,
@@ -115,12 +115,12 @@ impl Fault {
             (Self::CutNode, Touched::Node(id)) => network.cut_node(id)?,
             (Self::CutLink, Touched::Link(a, b)) => network.cut_link(a, b)?,
             (Self::Drain, Touched::Node(id)) => drain(cluster, id)?,
-            _ => bail!("{} cannot hit {touched:?}", self.name()),
+            _ => bail!("{} cannot target {touched:?}", self.name()),
         }
         Ok(at)
     }
 
-    /// Ends a fault that lasts only a while.
+    /// Heals a temporary fault.
     pub(crate) fn undo(
         self,
         touched: Touched,
@@ -134,7 +134,7 @@ impl Fault {
         }
     }
 
-    /// Brings the node back after the window.
+    /// Heals the network and restarts the target node after the measurement window.
     pub(crate) fn repair(
         self,
         touched: Touched,
@@ -157,15 +157,15 @@ impl Fault {
 
 /// Begins a drain and does not wait for its end.
 fn drain(cluster: &mut Cluster, id: u64) -> Result<()> {
-    let asked = std::process::Command::new(binary()?)
+    let output = std::process::Command::new(binary()?)
         .args(["node", "drain", "--config"])
         .arg(cluster.node(id).config())
         .output()
         .context("flotilla node drain")?;
     ensure!(
-        asked.status.success(),
+        output.status.success(),
         "flotilla node drain: {}",
-        String::from_utf8_lossy(&asked.stderr)
+        String::from_utf8_lossy(&output.stderr)
     );
     Ok(())
 }
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_go_round_whom_they_may_hit() {
+    fn target_rotates_through_eligible_nodes() {
         let hit = |fault: Fault, round| match fault.target(round, 2) {
             Touched::Node(id) => id,
             other => panic!("{other:?}"),

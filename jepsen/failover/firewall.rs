@@ -1,4 +1,4 @@
-//! Clients without UDP: the firewall before them, and the settings of the nodes for them.
+//! Firewall rules and node settings that force clients onto a media path without UDP.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use testkit::cluster::{Place, merge, wait};
 use super::stage::{LIVE_MAX, ROOM, Stage};
 use crate::lab::load;
 
-/// A path, named as the admin API names it.
+/// A media path, named as in the admin API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum MediaPath {
     /// ICE over TCP.
@@ -22,7 +22,8 @@ pub(crate) enum MediaPath {
 }
 
 impl MediaPath {
-    /// The settings of all nodes. The certificate goes into the clients' home folder.
+    /// Returns the node settings for this path. For TURN, writes a hosts file and a certificate to
+    /// `home`.
     pub(super) fn settings(self, places: &mut [Place], home: &Path) -> Result<Value> {
         let mut turn = json!({ "enabled": true, "domain": "node1.test", "allow_restricted_peer_cidrs": ["10.0.0.0/8"] });
         match self {
@@ -33,7 +34,7 @@ impl MediaPath {
         let (mut hosts, mut names) = ("127.0.0.1 localhost\n".to_owned(), Vec::new());
         for (id, place) in (1..).zip(places) {
             let name = format!("node{id}.test");
-            // Chromium asks for the name with a final dot first.
+            // Chromium first resolves the name with a trailing dot.
             hosts += &format!("{} {name} {name}.\n", place.address);
             names.push(format!("DNS:{name}"));
             place
@@ -45,7 +46,7 @@ impl MediaPath {
         Ok(json!({ "turn": turn }))
     }
 
-    /// Drops the packets of better paths without an answer.
+    /// Installs firewall rules that silently drop packets of higher-priority paths.
     pub(super) fn enforce(self, stage: &Stage) -> Result<()> {
         let tcp = if self == Self::Tcp { "accept" } else { "drop" };
         let rule = "add rule bridge chaos between iifname \"c*\"";
@@ -55,7 +56,7 @@ impl MediaPath {
         )
     }
 
-    /// Waits until the nodes say that every client is on this path.
+    /// Waits until the admin API reports this path for every client.
     pub(super) fn confirm(self, stage: &Stage) -> Result<()> {
         let kind = self.to_possible_value().context("a name")?;
         tokio::task::block_in_place(|| {

@@ -1,5 +1,5 @@
-//! What a fault did, from what the clients saw: gaps in every stream, events that should not be,
-//! messages lost or twice. Pure: a window of observations in, figures out.
+//! The failover checker. It derives media gaps, unexpected SDK events, and lost or duplicate
+//! messages from the clients' observations. It does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -9,27 +9,27 @@ use super::agents::{Event, Kind, Media, Seen};
 use crate::clock::Ms;
 use crate::front::{Ask, Knock};
 
-/// A client in a window: who it is, which node served it when the fault came, what it saw.
+/// A client's identity, its home at the time of the fault, and its observations.
 pub(crate) struct Client {
     pub(crate) index: usize,
     pub(crate) identity: String,
     pub(crate) kind: Kind,
     pub(crate) home: u64,
-    /// Whom it subscribes to; none: everybody.
+    /// Publishers that the client subscribes to, or `None` for all.
     pub(crate) hears: Option<Vec<String>>,
     pub(crate) seen: Seen,
 }
 
-/// Which nodes a fault touches.
+/// The nodes or link that a fault affects.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Touched {
-    /// Nobody: the quiet phase.
+    /// No fault: the baseline.
     None,
     /// A node with its clients.
     Node(u64),
-    /// The nodes from one id to another, with their clients: a region.
+    /// An inclusive range of node IDs (a region), with their clients.
     Nodes(u64, u64),
-    /// What passes between two nodes.
+    /// The link between two nodes.
     Link(u64, u64),
     /// Every node with its clients.
     All,
@@ -45,19 +45,19 @@ impl Touched {
     }
 }
 
-/// How a stream stands to the fault.
+/// A stream's route relative to the fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Path {
-    /// From a client of the hit node to one elsewhere.
+    /// From a client of the target node to a client of another node.
     HitToOthers,
-    /// From elsewhere to a client of the hit node.
+    /// From a client of another node to a client of the target node.
     OthersToHit,
-    /// Between two clients of the hit node.
+    /// Between two clients of the target node.
     WithinHit,
     /// Across the cut link.
     AcrossLink,
-    /// Between clients that the fault should not reach.
+    /// Between clients that the fault should not affect.
     Untouched,
 }
 
@@ -74,7 +74,7 @@ impl Path {
     }
 }
 
-/// The longest silence of one stream at one receiver.
+/// The longest gap of one stream at one receiver.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Gap {
     pub(crate) media: Media,
@@ -83,15 +83,15 @@ pub(crate) struct Gap {
     pub(crate) receiver: Kind,
     pub(crate) from: String,
     pub(crate) to: String,
-    /// From the fault to the last mark before it; negative if the silence began before the fault.
+    /// Start of the gap relative to the fault. Negative if the gap began earlier.
     pub(crate) begins_ms: Ms,
-    /// Beyond the stream's own cadence.
+    /// Length of the gap, minus the stream's normal interval.
     pub(crate) ms: Ms,
-    /// The stream had not come back when the window ended.
+    /// Whether the stream was still stalled when the window ended.
     pub(crate) open: bool,
 }
 
-/// Counts of what should be zero.
+/// Anomaly counts. All should be zero.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct Counts {
     pub(crate) participants_lost: usize,
@@ -112,7 +112,7 @@ impl Counts {
         [
             ("participants lost", self.participants_lost),
             ("tracks lost", self.tracks_lost),
-            ("streams held up", self.streams_held_up),
+            ("streams stalled", self.streams_held_up),
             ("joined events", self.joined_events),
             ("left events", self.left_events),
             ("unpublished events", self.unpublished_events),
@@ -138,8 +138,8 @@ impl Counts {
         self.messages_refused += other.messages_refused;
     }
 
-    /// Names of the counts that break the promise. A message that the SDK refused to its sender is
-    /// not lost: nobody was told that it was sent.
+    /// Describes each count that is a violation. Messages that the SDK refused are none, because
+    /// the sender got an error.
     pub(crate) fn violated(&self) -> Vec<String> {
         self.named()
             .iter()
@@ -149,10 +149,10 @@ impl Counts {
     }
 }
 
-/// What is known of one fault beside the clients' views.
+/// The measurement window of one fault, with data from the load balancer and the cluster.
 pub(crate) struct Window {
     pub(crate) touched: Touched,
-    /// When the fault came.
+    /// Injection time of the fault.
     pub(crate) fault: Ms,
     /// When observation ended.
     pub(crate) end: Ms,
@@ -162,51 +162,50 @@ pub(crate) struct Window {
     pub(crate) listed: Vec<String>,
 }
 
-/// A client's way back.
+/// Measurements of one client's reconnection.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Return {
+pub(crate) struct Reconnection {
     pub(crate) kind: Kind,
     pub(crate) identity: String,
-    /// From the fault to its first new signal connection, and the node that got it.
+    /// Time from the fault to the client's first new signal connection.
     pub(crate) knocked_ms: Option<Ms>,
     pub(crate) knocked_at: Option<u64>,
-    /// How often it asked for its session back, and for a new one.
+    /// Number of resume attempts.
     pub(crate) resumes: usize,
     pub(crate) joins: usize,
-    /// From the fault to the SDK's `reconnected`; none if it never lost its connection or never
-    /// came back.
+    /// Time from the fault to the SDK's `reconnected` event, if there was one.
     pub(crate) reconnected_ms: Option<Ms>,
 }
 
-/// The judgement of one window.
+/// The checker's result for one window.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Judgement {
     pub(crate) gaps: Vec<Gap>,
-    pub(crate) returns: Vec<Return>,
+    pub(crate) returns: Vec<Reconnection>,
     pub(crate) counts: Counts,
-    /// What the clients' SDKs told, in milliseconds after the fault.
+    /// SDK events by client identity, with times in milliseconds after the fault.
     pub(crate) events: Vec<(String, Event)>,
-    pub(crate) lost: Vec<Lost>,
+    pub(crate) lost: Vec<LostMessage>,
 }
 
-/// A message that its SDK accepted and that did not arrive.
+/// A message that the sender's SDK accepted but that did not arrive.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Lost {
+pub(crate) struct LostMessage {
     pub(crate) from: String,
     pub(crate) to: String,
     pub(crate) number: u64,
-    /// When it was sent, after the fault.
+    /// Send time, relative to the fault.
     pub(crate) sent_ms: Ms,
 }
 
-/// A stream that was silent for so long at the end has not come back.
+/// A stream that is stalled this long at the window's end counts as lost.
 const OPEN_AFTER: Ms = 2000.0;
-/// A stream across a cut link that was silent for so long waited for the link to heal, 4 s later.
-const HELD_UP: Ms = 3000.0;
-/// A message sent this shortly before the end may still be on its way.
-const MESSAGE_SETTLES: Ms = 1500.0;
+/// A gap this long across a cut link means that no detour was used. The link heals after 4 s.
+const STALLED_AFTER: Ms = 3000.0;
+/// Messages sent within this time of the window's end may still be in flight.
+const IN_FLIGHT_MARGIN: Ms = 1500.0;
 
-/// Judges one window.
+/// Analyzes the clients' observations in one window.
 pub(crate) fn judge(window: &Window, clients: &[Client]) -> Judgement {
     let mut gaps = Vec::new();
     let mut lost = Vec::new();
@@ -214,12 +213,12 @@ pub(crate) fn judge(window: &Window, clients: &[Client]) -> Judgement {
     for to in clients {
         for from in clients.iter().filter(|from| from.identity != to.identity) {
             let subscribed = to.hears.as_ref();
-            let is_heard = subscribed.is_none_or(|hears| hears.contains(&from.identity));
-            for media in Media::ALL.into_iter().filter(|_| is_heard) {
+            let is_subscribed = subscribed.is_none_or(|hears| hears.contains(&from.identity));
+            for media in Media::ALL.into_iter().filter(|_| is_subscribed) {
                 let gap = gap_of(window, from, to, media);
                 counts.tracks_lost += usize::from(gap.open);
-                let is_held_up = gap.path == Path::AcrossLink && gap.ms >= HELD_UP;
-                counts.streams_held_up += usize::from(is_held_up);
+                let is_stalled = gap.path == Path::AcrossLink && gap.ms >= STALLED_AFTER;
+                counts.streams_held_up += usize::from(is_stalled);
                 gaps.push(gap);
             }
             count_messages(window, from, to, &mut counts, &mut lost);
@@ -242,9 +241,9 @@ pub(crate) fn judge(window: &Window, clients: &[Client]) -> Judgement {
     }
 }
 
-/// Everything that was told after the fault.
+/// Returns all SDK events between the fault and the window's end.
 fn events(window: &Window, clients: &[Client]) -> Vec<(String, Event)> {
-    let told = |client: &Client| {
+    let events_of = |client: &Client| {
         let events = client.seen.events.clone();
         let identity = client.identity.clone();
         events
@@ -255,7 +254,7 @@ fn events(window: &Window, clients: &[Client]) -> Vec<(String, Event)> {
                 (identity.clone(), Event { at, ..event })
             })
     };
-    clients.iter().flat_map(told).collect()
+    clients.iter().flat_map(events_of).collect()
 }
 
 fn gap_of(window: &Window, from: &Client, to: &Client, media: Media) -> Gap {
@@ -279,17 +278,17 @@ fn gap_of(window: &Window, from: &Client, to: &Client, media: Media) -> Gap {
     }
 }
 
-/// Time without a mark.
+/// An interval in which a stream made no progress.
 struct Silence {
-    /// The last mark before it.
+    /// The last progress timestamp before the gap.
     begins: Ms,
     ms: Ms,
-    /// It had not ended when the window did.
+    /// Whether the stream was still stalled when the window ended.
     open: bool,
 }
 
-/// The longest time between two marks that lies at least partly after `fault`, and whether the last
-/// silence reaches the end. A stream that was never heard is silent from the fault on.
+/// Returns the longest interval between timestamps that ends after `fault`. A stream without
+/// timestamps counts as stalled since the fault.
 fn longest_silence(stamps: &[Ms], fault: Ms, end: Ms) -> Silence {
     let mut last = stamps
         .iter()
@@ -338,27 +337,27 @@ fn count_events(window: &Window, client: &Client, counts: &mut Counts) {
     counts.messages_refused += client.seen.unsent.len();
 }
 
-/// Every message that its SDK accepted is to be at every other client once.
+/// Counts lost and duplicate messages from one client to another.
 fn count_messages(
     window: &Window,
     from: &Client,
     to: &Client,
     counts: &mut Counts,
-    lost: &mut Vec<Lost>,
+    lost: &mut Vec<LostMessage>,
 ) {
     let mut times: BTreeMap<u64, usize> = BTreeMap::new();
     for message in to.seen.received.get(&from.identity).into_iter().flatten() {
         *times.entry(message.number).or_default() += 1;
     }
     for message in &from.seen.sent {
-        if message.at < window.fault - MESSAGE_SETTLES || message.at > window.end - MESSAGE_SETTLES
+        if message.at < window.fault - IN_FLIGHT_MARGIN || message.at > window.end - IN_FLIGHT_MARGIN
         {
             continue;
         }
         match times.get(&message.number).copied().unwrap_or(0) {
             0 => {
                 counts.messages_lost += 1;
-                lost.push(Lost {
+                lost.push(LostMessage {
                     from: from.identity.clone(),
                     to: to.identity.clone(),
                     number: message.number,
@@ -371,8 +370,8 @@ fn count_messages(
     }
 }
 
-/// The hit node's clients, and whoever else had to reconnect.
-fn returns(window: &Window, clients: &[Client]) -> Vec<Return> {
+/// Measures the reconnection of the target node's clients and of any other client that reconnected.
+fn returns(window: &Window, clients: &[Client]) -> Vec<Reconnection> {
     clients
         .iter()
         .filter_map(|client| {
@@ -398,7 +397,7 @@ fn returns(window: &Window, clients: &[Client]) -> Vec<Return> {
             let first = knocks(Ask::Resume)
                 .chain(knocks(Ask::Join))
                 .min_by(|one, other| one.at.total_cmp(&other.at));
-            (hit || disturbed || first.is_some()).then(|| Return {
+            (hit || disturbed || first.is_some()).then(|| Reconnection {
                 kind: client.kind,
                 identity: client.identity.clone(),
                 knocked_ms: first.map(|knock| knock.at - window.fault),
@@ -411,7 +410,7 @@ fn returns(window: &Window, clients: &[Client]) -> Vec<Return> {
         .collect()
 }
 
-/// Order statistics of some milliseconds.
+/// Percentiles of durations in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Spread {
     pub(crate) n: usize,
@@ -421,7 +420,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// Nearest-rank percentiles; none of nothing.
+    /// Computes nearest-rank percentiles. Returns `None` for empty input.
     pub(crate) fn of(values: impl IntoIterator<Item = Ms>) -> Option<Self> {
         let mut sorted: Vec<Ms> = values.into_iter().collect();
         sorted.sort_by(f64::total_cmp);

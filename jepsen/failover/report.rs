@@ -1,4 +1,4 @@
-//! The figures of a run: a table for the terminal and a file of JSON.
+//! Reports a failover run, as a terminal table and as JSON.
 
 use std::path::Path;
 
@@ -6,16 +6,16 @@ use anyhow::Result;
 use serde::Serialize;
 
 use super::agents::{Kind, Media};
-use super::judge::{Counts, Gap, Judgement, Path as Way, Spread};
+use super::judge::{Counts, Gap, Judgement, Path as Route, Spread};
 use crate::clock::Ms;
 use crate::say;
 use crate::wire::proof::Findings;
 
-/// What the machine does without a fault: the floor under every figure.
+/// Measurements without a fault, which show the machine's noise floor.
 #[derive(Serialize)]
 pub(crate) struct Quiet {
     seconds: f64,
-    /// How late a sleep of 5 ms ended in the judging process.
+    /// Wakeup delay of a 5 ms sleep in the harness process.
     timer_late_ms: Option<Spread>,
     streams: Vec<Row>,
     counts: Counts,
@@ -26,27 +26,27 @@ impl Quiet {
         Self {
             seconds,
             timer_late_ms: Spread::of(lateness),
-            streams: rows(judgement.gaps.iter(), &[Way::Untouched], Side::Receiver),
+            streams: rows(judgement.gaps.iter(), &[Route::Untouched], Side::Receiver),
             counts: judgement.counts,
         }
     }
 }
 
-/// One fault.
+/// Results of one injected fault.
 #[derive(Serialize)]
 pub(crate) struct Round {
     pub(crate) number: u32,
     pub(crate) hit: Option<u64>,
     pub(crate) leader: u64,
-    /// Until a survivor noticed.
+    /// Time until a surviving node detected the failure.
     pub(crate) detection_ms: Option<Ms>,
-    /// Until the clients' front marked the node down.
+    /// Time until the load balancer marked the node down.
     pub(crate) front_ms: Option<Ms>,
     pub(crate) judgement: Judgement,
 }
 
 impl Round {
-    /// Keeps it as JSON in `folder`, if one was asked for.
+    /// Writes the round as JSON to `folder`, if given.
     pub(crate) fn write(&self, folder: Option<&Path>, name: &str) -> Result<()> {
         if let Some(folder) = folder {
             std::fs::create_dir_all(folder)?;
@@ -57,7 +57,7 @@ impl Round {
     }
 }
 
-/// Whose kind a row is about.
+/// Whether a row groups gaps by the receiver's SDK or the publisher's.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Side {
@@ -65,36 +65,36 @@ enum Side {
     Publisher,
 }
 
-/// Gaps of one sort.
+/// Gap percentiles for one media kind, path and SDK.
 #[derive(Serialize)]
 struct Row {
     media: Media,
-    way: Way,
+    route: Route,
     side: Side,
     kind: Kind,
     ms: Spread,
-    /// Streams that had not come back when the window ended.
+    /// Number of streams still stalled when the window ended.
     open: usize,
 }
 
 /// All rounds of one fault.
 #[derive(Serialize)]
 struct Section {
-    /// What was done.
+    /// Name of the fault.
     fault: &'static str,
     rounds: usize,
     detection_ms: Option<Spread>,
     front_marks_down_ms: Option<Spread>,
     reconnected_ms: Vec<(Kind, Option<Spread>, usize)>,
-    /// Longest silences by the kind of who listens.
+    /// Longest gaps, by the receiver's SDK.
     down: Vec<Row>,
-    /// The same of the hit node's publishers, by the kind of who publishes.
+    /// Longest gaps of streams published at the target node, by the publisher's SDK.
     up: Vec<Row>,
     counts: Counts,
     wire: Option<Findings>,
 }
 
-/// Everything that a run showed.
+/// All results of a run.
 #[derive(Serialize)]
 pub(crate) struct Report {
     quiet: Quiet,
@@ -137,28 +137,28 @@ impl Report {
             down: rows(
                 gaps(),
                 &[
-                    Way::HitToOthers,
-                    Way::OthersToHit,
-                    Way::WithinHit,
-                    Way::AcrossLink,
-                    Way::Untouched,
+                    Route::HitToOthers,
+                    Route::OthersToHit,
+                    Route::WithinHit,
+                    Route::AcrossLink,
+                    Route::Untouched,
                 ],
                 Side::Receiver,
             ),
-            up: rows(gaps(), &[Way::HitToOthers], Side::Publisher),
+            up: rows(gaps(), &[Route::HitToOthers], Side::Publisher),
             counts,
             wire,
         };
         self.faults.push(section);
     }
 
-    /// With what in it breaks the promise.
+    /// Returns the report together with its violations.
     pub(crate) fn judged(self) -> (Self, Vec<String>) {
         let violations = self.violations();
         (self, violations)
     }
 
-    /// What the promise forbids and the run saw.
+    /// Lists the violations of all faults.
     fn violations(&self) -> Vec<String> {
         let mut found = Vec::new();
         for section in &self.faults {
@@ -173,7 +173,7 @@ impl Report {
             if let Some(wire) = &section.wire {
                 if wire.packets == 0 {
                     found.push(format!(
-                        "{name}: the capture holds no packets and proves nothing"
+                        "{name}: the capture is empty"
                     ));
                 }
                 if !wire.hold() {
@@ -188,7 +188,7 @@ impl Report {
         found
     }
 
-    /// Writes it as JSON.
+    /// Writes the report as JSON.
     pub(crate) fn write(&self, file: &Path) -> Result<()> {
         if let Some(folder) = file.parent() {
             std::fs::create_dir_all(folder)?;
@@ -198,26 +198,26 @@ impl Report {
     }
 }
 
-fn rows<'a>(gaps: impl Iterator<Item = &'a Gap>, ways: &[Way], side: Side) -> Vec<Row> {
+fn rows<'a>(gaps: impl Iterator<Item = &'a Gap>, routes: &[Route], side: Side) -> Vec<Row> {
     let gaps: Vec<&Gap> = gaps.collect();
     let mut rows = Vec::new();
-    for way in ways {
+    for route in routes {
         for media in Media::ALL {
             for kind in Kind::ALL {
                 let chosen = || {
                     gaps.iter().filter(|gap| {
-                        let whose = if side == Side::Receiver {
+                        let sdk = if side == Side::Receiver {
                             gap.receiver
                         } else {
                             gap.publisher
                         };
-                        gap.way() == (*way, media) && whose == kind
+                        gap.route() == (*route, media) && sdk == kind
                     })
                 };
                 if let Some(ms) = Spread::of(chosen().map(|gap| gap.ms)) {
                     rows.push(Row {
                         media,
-                        way: *way,
+                        route: *route,
                         side,
                         kind,
                         ms,
@@ -231,24 +231,24 @@ fn rows<'a>(gaps: impl Iterator<Item = &'a Gap>, ways: &[Way], side: Side) -> Ve
 }
 
 impl Gap {
-    fn way(&self) -> (Way, Media) {
+    fn route(&self) -> (Route, Media) {
         (self.path, self.media)
     }
 }
 
-/// A line per round, while the run goes on.
+/// Prints a progress line for one round.
 pub(crate) fn print_round(fault: &str, round: &Round) {
-    let worst = |way: Way| {
+    let worst = |route: Route| {
         let gaps = round.judgement.gaps.iter();
         let longest = gaps
-            .filter(|gap| gap.way() == (way, Media::Audio))
+            .filter(|gap| gap.route() == (route, Media::Audio))
             .map(|gap| gap.ms)
             .reduce(f64::max);
         longest.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.0}"))
     };
     let violated = round.judgement.counts.violated();
     say(&format!(
-        "{} {}: node {} (leader {}), noticed {}, longest silence hit->others {} others->hit {} elsewhere {} ms; {}",
+        "{} {}: node {} (leader {}), detected {}, longest gap target->others {} others->target {} elsewhere {} ms; {}",
         fault,
         round.number + 1,
         round
@@ -258,9 +258,9 @@ pub(crate) fn print_round(fault: &str, round: &Round) {
         round
             .detection_ms
             .map_or_else(|| "-".to_owned(), |ms| format!("{ms:.0} ms")),
-        worst(Way::HitToOthers),
-        worst(Way::OthersToHit),
-        worst(Way::Untouched),
+        worst(Route::HitToOthers),
+        worst(Route::OthersToHit),
+        worst(Route::Untouched),
         if violated.is_empty() {
             "nothing lost".to_owned()
         } else {
@@ -275,10 +275,10 @@ pub(crate) fn print_round(fault: &str, round: &Round) {
     }
 }
 
-/// The machine's own share.
+/// Prints the fault-free baseline.
 pub(crate) fn print_quiet(quiet: &Quiet) {
     say(&format!(
-        "quiet phase, {:.0} s without a fault:",
+        "baseline, {:.0} s without a fault:",
         quiet.seconds
     ));
     line("  a sleep of 5 ms ends late by", quiet.timer_late_ms, 0);
@@ -291,15 +291,15 @@ pub(crate) fn print_quiet(quiet: &Quiet) {
     }
 }
 
-/// The whole report.
+/// Prints the full report.
 pub(crate) fn print(report: &Report) {
     say("");
     print_quiet(&report.quiet);
     for section in &report.faults {
         say(&format!("\n{} x {}", section.fault, section.rounds));
-        line("  noticed by a survivor after", section.detection_ms, 0);
+        line("  detected by a survivor after", section.detection_ms, 0);
         line(
-            "  marked down by the front after",
+            "  marked down by the load balancer after",
             section.front_marks_down_ms,
             0,
         );
@@ -323,7 +323,7 @@ pub(crate) fn print(report: &Report) {
         match &section.wire {
             None => say("  nothing was captured"),
             Some(wire) => say(&format!(
-                "  on the wire: {} packets, {} keys, {} addresses continued a key, {} moves, {} packets on lent paths; {} indices reused, {} packets of an older home, {} whose handshake was not seen, {} reports unread",
+                "  on the wire: {} packets, {} keys, {} addresses continued a key, {} moves, {} packets on proxied paths; {} indices reused, {} packets of an older home, {} whose handshake was not seen, {} reports unread",
                 wire.packets,
                 wire.generations,
                 wire.continued,
@@ -339,12 +339,12 @@ pub(crate) fn print(report: &Report) {
 }
 
 fn title(row: &Row) -> String {
-    let way = match row.way {
-        Way::HitToOthers => "hit node's publishers at others",
-        Way::OthersToHit => "others at the hit node's clients",
-        Way::WithinHit => "among the hit node's clients",
-        Way::AcrossLink => "across the cut link",
-        Way::Untouched => "elsewhere",
+    let route = match row.route {
+        Route::HitToOthers => "target's publishers at others",
+        Route::OthersToHit => "others at the target's clients",
+        Route::WithinHit => "among the target's clients",
+        Route::AcrossLink => "across the cut link",
+        Route::Untouched => "elsewhere",
     };
     let media = match row.media {
         Media::Audio => "audio",
@@ -355,7 +355,7 @@ fn title(row: &Row) -> String {
     } else {
         "at"
     };
-    format!("{media} gap, {way}, {side} {}", row.kind.name())
+    format!("{media} gap, {route}, {side} {}", row.kind.name())
 }
 
 fn line(what: &str, spread: Option<Spread>, open: usize) {

@@ -1,4 +1,5 @@
-//! The rounds: everybody at home and heard, a fault, a window in which all is recorded, repair.
+//! Runs failover rounds: place the clients, wait for media, inject a fault, measure, and repair the
+//! cluster.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ use crate::wire::capture::{Capture, Reader};
 use crate::wire::proof::{Findings, Proof};
 use crate::{Verdict, say};
 
-/// Does all rounds inside the lab.
+/// Runs all rounds inside the network namespaces.
 pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) -> Result<Verdict> {
     let faults: Vec<Fault> = options
         .faults
@@ -64,7 +65,7 @@ impl Stage {
         report::print_quiet(&quiet);
         let mut report = Report::new(quiet);
         for fault in faults {
-            // Sessions begin within the capture, so that their keys are known from the first packet.
+            // Capture before the sessions start, so that the checker sees every DTLS handshake.
             let capture = if options.no_capture || options.path.is_some() {
                 None
             } else {
@@ -86,7 +87,7 @@ impl Stage {
         Ok(report)
     }
 
-    /// One fault from a whole cluster to a whole cluster.
+    /// Injects one fault, measures its effect, and waits until the cluster has recovered.
     async fn round(&mut self, fault: Fault, number: u32) -> Result<Round> {
         let leader = self.leader()?;
         let touched = fault.target(number, leader);
@@ -131,8 +132,8 @@ impl Stage {
         Ok(round)
     }
 
-    /// Browsers are few, so they move: the first is on the node that will be hit in two rounds of
-    /// three, the others on those after it.
+    /// Assigns homes to the few browser clients. The first is on the target node in two of three
+    /// rounds, and the others on the following nodes.
     fn place_browsers(&mut self, touched: Touched, round: u32) {
         let first = match touched {
             Touched::Node(id) | Touched::Link(id, _) => id,
@@ -149,7 +150,7 @@ impl Stage {
     }
 }
 
-/// Reads a capture against the promises; keeps its file only where they are broken.
+/// Stops a capture and checks its packets. Saves the file to `out` only if there is a violation.
 pub(crate) fn prove(capture: Capture, out: Option<&Path>) -> Result<Findings> {
     let file = capture.stop()?;
     let mut reader = Reader::open(&file)?;

@@ -1,6 +1,8 @@
-//! What a plan with people on real SDKs plays on: a cluster in namespaces, a front for each client, the
-//! clients' processes. Plans differ in what they do to it ([`super::run()`], [`crate::rolling`]);
-//! gathering, waiting until all is well, and judging are here.
+//! Testbed for tests with real SDKs: a cluster in namespaces, a load balancer and the client
+//! processes.
+//!
+//! It places clients, waits for recovery and runs the checker. Its users ([`super::run()`],
+//! [`crate::rolling`]) inject the faults.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,25 +24,25 @@ use crate::front::Fronts;
 use crate::lab::{NODES, Names, Network, SWITCH_ADDRESS, floating_address, node_address};
 use crate::{Verdict, say};
 
-/// Everybody talks in it.
+/// The room that all clients join.
 pub(crate) const ROOM: &str = "failover";
-/// How long everybody may take to hear and see everybody before a fault.
+/// Timeout for all subscribed streams to flow before a fault.
 pub(crate) const LIVE_MAX: Duration = Duration::from_secs(45);
-/// A window is at least this long after the fault or its undoing; Chromium's SDK takes over two
-/// seconds to call itself reconnected.
+/// Minimum window length after a fault is injected or healed. The browser SDK takes over 2 s to
+/// report `reconnected`.
 const WINDOW_MIN: Ms = 5_000.0;
-/// And at most this long.
+/// Maximum window length after a fault is injected or healed.
 const WINDOW_MAX: Ms = 25_000.0;
-/// All must have been well for so long at the end of a window.
+/// Time for which all streams must flow before a window ends.
 const SETTLED: Ms = 1_500.0;
-/// How long messages may be on their way after a window.
-const MESSAGES_MAX: Ms = 5_000.0;
-/// What is recorded before the fault.
+/// Timeout for in-flight messages to arrive after a window.
+const DELIVERY_TIMEOUT: Ms = 5_000.0;
+/// Length of the recording before a fault.
 pub(crate) const BEFORE: Ms = 3_000.0;
-/// Agents report four times a second.
-const REPORTED: Duration = Duration::from_millis(600);
+/// Time to allow for agents' reports, which are sent every 250 ms.
+const REPORT_DELAY: Duration = Duration::from_millis(600);
 
-/// Who talks.
+/// The number of clients per SDK, and their load.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cast {
     /// Clients on the Python SDK.
@@ -49,20 +51,20 @@ pub(crate) struct Cast {
     pub(crate) node: usize,
     /// Clients in Chromium.
     pub(crate) chromium: usize,
-    /// To how many others each client subscribes; 0: to all.
+    /// Number of publishers that each client subscribes to, or 0 for all.
     pub(crate) hears: usize,
     /// Milliseconds between two messages of a client.
     pub(crate) pause_ms: u64,
 }
 
 impl Cast {
-    /// How many there are.
+    /// Returns the total number of clients.
     pub(crate) fn clients(self) -> usize {
         self.python + self.node + self.chromium
     }
 }
 
-/// The place of each node in the lab; all of them run `binary`.
+/// Returns the address and namespace of each node. All nodes run `binary`.
 pub(crate) fn places(names: Names, binary: Option<&Path>, floating: bool) -> Vec<Place> {
     (1..=NODES)
         .map(|id| Place {
@@ -73,7 +75,7 @@ pub(crate) fn places(names: Names, binary: Option<&Path>, floating: bool) -> Vec
         .collect()
 }
 
-/// The place of a node in the lab.
+/// Returns the address and namespace of one node.
 pub(crate) fn place(names: Names, id: u64) -> Place {
     Place {
         address: node_address(id).into(),
@@ -82,26 +84,26 @@ pub(crate) fn place(names: Names, id: u64) -> Place {
     }
 }
 
-/// Cluster, fronts and clients.
+/// A cluster with its load balancer and clients.
 pub(crate) struct Stage {
     pub(crate) cluster: Cluster,
     pub(crate) network: Network,
     pub(crate) names: Names,
     pub(crate) fronts: Fronts,
     pub(crate) agents: Vec<Agent>,
-    /// Where each client should be.
+    /// The intended home node of each client.
     pub(crate) homes: Vec<u64>,
     cast: Cast,
     pub(crate) folder: TempDir,
 }
 
 impl Stage {
-    /// Starts the nodes at their places and a process for each client, which has not joined yet.
-    pub(crate) async fn set(cast: Cast, names: Names, places: &[Place]) -> Result<Self> {
+    /// Starts the nodes and the client processes. The clients do not join yet.
+    pub(crate) async fn start(cast: Cast, names: Names, places: &[Place]) -> Result<Self> {
         Self::set_on(None, cast, names, places.to_vec()).await
     }
 
-    /// The same behind a firewall that leaves one path.
+    /// Starts the nodes and clients, optionally behind a firewall that allows only `path`.
     pub(super) async fn set_on(
         path: Option<MediaPath>,
         cast: Cast,
@@ -119,7 +121,8 @@ impl Stage {
         Ok(stage)
     }
 
-    /// The same with nodes that run, and a node for each client.
+    /// Starts the load balancer and the clients for a running cluster. `homes` assigns a node to
+    /// each client.
     pub(crate) async fn around(
         (cluster, folder): (Cluster, TempDir),
         cast: Cast,
@@ -157,40 +160,41 @@ impl Stage {
         })
     }
 
-    /// Begins a window: what the clients saw before `from` does not count.
+    /// Starts a measurement window by discarding observations older than `from`.
     pub(crate) fn record_from(&self, from: Ms) {
         for agent in &self.agents {
             agent.forget(from);
         }
     }
 
-    /// Ends a window that began with a fault at `at`, undone at `calm`: waits until all is well, and judges.
+    /// Waits for recovery from a fault injected at `at` and healed at `healed`, then analyzes the
+    /// window.
     pub(crate) async fn observe(&self, touched: Touched, at: Ms, calm: Ms) -> Judgement {
-        self.watch(calm).await;
-        let end = now_ms() - REPORTED.as_secs_f64() * 1e3;
-        self.judge_settled(touched, at, end).await
+        self.wait_for_recovery(calm).await;
+        let end = now_ms() - REPORT_DELAY.as_secs_f64() * 1e3;
+        self.analyze_settled(touched, at, end).await
     }
 
-    /// Waits until all is well again and stays so, for as long as a window may last.
-    async fn watch(&self, calm: Ms) {
-        let mut well_since = None;
+    /// Waits until all streams flow steadily, or until the window reaches its maximum length.
+    async fn wait_for_recovery(&self, calm: Ms) {
+        let mut flowing_since = None;
         while now_ms() < calm + WINDOW_MAX {
-            let well = now_ms() > calm + WINDOW_MIN && self.silent().is_empty();
-            well_since = if well {
-                well_since.or(Some(now_ms()))
+            let flowing = now_ms() > calm + WINDOW_MIN && self.silent().is_empty();
+            flowing_since = if flowing {
+                flowing_since.or(Some(now_ms()))
             } else {
                 None
             };
-            if well_since.is_some_and(|since| now_ms() > since + SETTLED) {
+            if flowing_since.is_some_and(|since| now_ms() > since + SETTLED) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Judges once every message has arrived that is still on its way, or after a while.
-    async fn judge_settled(&self, touched: Touched, at: Ms, end: Ms) -> Judgement {
-        let deadline = now_ms() + MESSAGES_MAX;
+    /// Analyzes the window after all in-flight messages have arrived or timed out.
+    async fn analyze_settled(&self, touched: Touched, at: Ms, end: Ms) -> Judgement {
+        let deadline = now_ms() + DELIVERY_TIMEOUT;
         loop {
             let judgement = self.judge(touched, at, end);
             if judgement.counts.messages_lost == 0 || now_ms() > deadline {
@@ -226,10 +230,10 @@ impl Stage {
         judge(&window, &clients)
     }
 
-    /// What the machine does to media without a fault.
+    /// Measures media gaps and timer delays without a fault.
     pub(crate) async fn quiet(&mut self, seconds: f64) -> Result<Quiet> {
         self.record_from(now_ms());
-        // Reports come in batches: the window begins when none of before is on its way any more.
+        // Agents report in batches. Wait until earlier batches have arrived.
         tokio::time::sleep(Duration::from_millis(BEFORE as u64)).await;
         let at = now_ms();
         let mut lateness = Vec::new();
@@ -239,13 +243,13 @@ impl Stage {
             tokio::time::sleep(step).await;
             lateness.push(now_ms() - before - step.as_secs_f64() * 1e3);
         }
-        tokio::time::sleep(REPORTED).await;
+        tokio::time::sleep(REPORT_DELAY).await;
         let end = at + seconds * 1e3;
-        let judgement = self.judge_settled(Touched::None, at, end).await;
+        let judgement = self.analyze_settled(Touched::None, at, end).await;
         Ok(Quiet::new(seconds, lateness, &judgement))
     }
 
-    /// Who is served where, as a living node says.
+    /// Returns each participant's identity and home, as reported by a healthy node.
     pub(crate) fn served(&self) -> Result<Vec<(String, u64)>> {
         let node = (1..=NODES)
             .find(|id| self.fronts.is_up(*id))
@@ -264,11 +268,11 @@ impl Stage {
             .collect())
     }
 
-    /// Lets whoever is not where it should be, or does not see everybody, join there anew.
+    /// Rejoins each client that is not on its intended node or has a stalled stream.
     pub(crate) async fn gather(&mut self) -> Result<()> {
         let served = self.served()?;
         let silent = self.silent();
-        let away: Vec<bool> = self
+        let misplaced: Vec<bool> = self
             .agents
             .iter()
             .map(|agent| {
@@ -279,10 +283,10 @@ impl Stage {
                     || silent.iter().any(|(_, to)| *to == agent.identity)
             })
             .collect();
-        self.join(&away).await
+        self.join(&misplaced).await
     }
 
-    /// Lets everybody leave and join again.
+    /// Makes all clients leave and join again.
     pub(crate) async fn everybody_anew(&mut self) -> Result<()> {
         let all = vec![true; self.agents.len()];
         self.join(&all).await?;
@@ -310,8 +314,8 @@ impl Stage {
         join_all(joining).await.into_iter().collect()
     }
 
-    /// Whom a client subscribes to: the next ones in the order of the clients, so that publishers on
-    /// every node and of every kind are heard. None: everybody.
+    /// Returns the publishers that a client subscribes to, or `None` for all. Each client takes its
+    /// successors, so every publisher has a subscriber.
     fn hears(&self, index: usize) -> Option<Vec<String>> {
         let count = self.agents.len();
         (self.cast.hears > 0 && self.cast.hears < count - 1).then(|| {
@@ -321,19 +325,19 @@ impl Stage {
         })
     }
 
-    /// Streams that have not moved on lately: from whom to whom.
+    /// Returns publisher and receiver of each stream that made no progress in the last second.
     pub(crate) fn silent(&self) -> Vec<(String, String)> {
         let now = now_ms();
         let mut found = Vec::new();
         for to in &self.agents {
             let hears = self.hears(to.index);
-            let is_heard = |from: &Agent| {
+            let is_subscribed = |from: &Agent| {
                 hears
                     .as_ref()
                     .is_none_or(|hears| hears.contains(&from.identity))
             };
             let others = self.agents.iter().filter(|from| from.index != to.index);
-            for from in others.filter(|from| is_heard(from)) {
+            for from in others.filter(|from| is_subscribed(from)) {
                 let is_silent = to.with(|seen| {
                     Media::ALL.iter().any(|media| {
                         let last = seen.last(*media, &from.identity);
@@ -348,7 +352,7 @@ impl Stage {
         found
     }
 
-    /// Waits until everybody hears and sees whom it subscribes to.
+    /// Waits until every client receives audio and video on all its subscriptions.
     pub(crate) async fn wait_until_live(&self, limit: Duration) -> Result<()> {
         let deadline = now_ms() + limit.as_secs_f64() * 1e3;
         loop {
@@ -357,18 +361,18 @@ impl Stage {
                 return Ok(());
             }
             if now_ms() > deadline {
-                let situation = self.situation(&silent);
+                let diagnostics = self.diagnostics(&silent);
                 bail!(
-                    "not everybody hears and sees everybody within {limit:?}: {silent:?}\n{situation}"
+                    "streams are still stalled after {limit:?}: {silent:?}\n{diagnostics}"
                 );
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// What is known of those who miss something or are missed: what their SDKs told, what arrived, and what
-    /// the cluster says.
-    fn situation(&self, silent: &[(String, String)]) -> String {
+    /// Formats diagnostics for stalled streams: the clients' SDK events and counters, and the
+    /// cluster's state.
+    fn diagnostics(&self, silent: &[(String, String)]) -> String {
         let mut lines = Vec::new();
         let concerns = |agent: &&Agent| {
             let mut pairs = silent.iter();
@@ -387,7 +391,7 @@ impl Stage {
                     .map(|(from, messages)| (from, messages.len()))
                     .collect();
                 format!(
-                    "{}: told {:?}; streams {stamps:?}; messages sent {} refused {} received {received:?}",
+                    "{}: events {:?}; streams {stamps:?}; messages sent {} refused {} received {received:?}",
                     agent.identity,
                     seen.events,
                     seen.sent.len(),
@@ -396,16 +400,16 @@ impl Stage {
             }));
         }
         for what in ["participants", "tracks", "routes"] {
-            let told = tokio::task::block_in_place(|| self.cluster.admin(&[what, ROOM]));
-            lines.push(match told {
-                Ok(told) => format!("{what}: {told}"),
+            let output = tokio::task::block_in_place(|| self.cluster.admin(&[what, ROOM]));
+            lines.push(match output {
+                Ok(output) => format!("{what}: {output}"),
                 Err(error) => format!("{what}: {error:#}"),
             });
         }
         lines.join("\n")
     }
 
-    /// The Raft leader, once there is one.
+    /// Waits for a Raft leader and returns its ID.
     pub(crate) fn leader(&self) -> Result<u64> {
         tokio::task::block_in_place(|| {
             let mut leader = None;
@@ -417,10 +421,11 @@ impl Stage {
         })
     }
 
-    /// All nodes are healthy for the fronts, agree on the leader and have applied the same.
+    /// Waits until all nodes pass their health checks and agree on leader, applied index and state
+    /// hash.
     pub(crate) fn wait_until_whole(&self) -> Result<()> {
         tokio::task::block_in_place(|| {
-            wait(Duration::from_secs(30), "the cluster is whole", || {
+            wait(Duration::from_secs(30), "the cluster has converged", || {
                 let mut seen = std::collections::BTreeSet::new();
                 for id in 1..=NODES {
                     let hash = self.cluster.admin_of(id, &["hash"])?;
@@ -435,8 +440,8 @@ impl Stage {
         })
     }
 
-    /// Ends a run with its report and what broke the promise: everything stops, the report is written and
-    /// printed. Logs are kept where something is wrong, and if `wants_logs`.
+    /// Stops the testbed, then writes and prints the report. Saves the logs on failure or if
+    /// `wants_logs` is set.
     pub(crate) async fn conclude(
         self,
         outcome: Result<(Report, Vec<String>)>,
@@ -447,8 +452,8 @@ impl Stage {
         if let Err(failure) = &outcome {
             say(&format!("the run failed: {failure:#}"));
         }
-        let is_sound = matches!(&outcome, Ok((_, violations)) if violations.is_empty());
-        if wants_logs || !is_sound {
+        let passed = matches!(&outcome, Ok((_, violations)) if violations.is_empty());
+        if wants_logs || !passed {
             self.keep_logs(json)?;
         }
         let stopped = self.strike().await;
@@ -459,7 +464,7 @@ impl Stage {
         Ok(Verdict::of(violations, report_only))
     }
 
-    /// Copies logs beside the report, for whoever looks into a failure.
+    /// Copies the node and agent logs next to the report.
     pub(crate) fn keep_logs(&self, beside: &Path) -> Result<()> {
         let folder = beside.with_extension("logs");
         std::fs::create_dir_all(&folder)?;
@@ -472,7 +477,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Ends everything.
+    /// Stops all clients and nodes.
     pub(crate) async fn strike(self) -> Result<()> {
         let _ = self.network.heal();
         join_all(self.agents.into_iter().map(Agent::quit)).await;

@@ -1,14 +1,13 @@
-//! The history in Clojure's notation, as Knossos and Elle read it: one map a line.
+//! Formats a history as EDN for Knossos and Elle, one map per line.
 //!
-//! Jepsen's processes are numbers, or `:nemesis`. A process of ours that has a name gets a number
-//! above all that are used.
+//! Jepsen's processes are numbers or `:nemesis`, so named processes get unused numbers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::{Kind, Operation};
 
-/// All lines.
+/// Formats all operations as EDN.
 pub(crate) fn of(operations: &[Operation]) -> String {
     let mut names = Names::of(operations);
     let mut text = String::new();
@@ -18,7 +17,7 @@ pub(crate) fn of(operations: &[Operation]) -> String {
     text
 }
 
-/// Numbers for processes with names.
+/// Assigns numbers to named processes.
 struct Names {
     numbers: BTreeMap<String, u64>,
     next: u64,
@@ -60,7 +59,7 @@ fn line(text: &mut String, operation: &Operation, process: &str) {
     };
     let value = match operation.key.as_str() {
         "" => quoted(&operation.value),
-        // As `jepsen.independent` has it.
+        // A key-value tuple, as in `jepsen.independent`.
         key => format!("[{} {}]", quoted(key), quoted(&operation.value)),
     };
     let _ = write!(
@@ -106,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_maps_as_jepsen_writes_them() {
+    fn operations_are_formatted_as_jepsen_edn_maps() {
         let history = History::new();
         let mut action = Action {
             process: "3".to_owned(),

@@ -1,4 +1,4 @@
-//! Faults of the disk: without power, torn, flipped, failing, full, slow.
+//! Disk faults: power loss, torn writes, bit flips, I/O errors, and full or slow disks.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -16,22 +16,22 @@ use crate::net::impairment::{Impairment, between};
 use crate::run::world::World;
 use crate::shim::{Field, Page};
 
-/// Whether disks can be had whose power can be cut.
+/// Checks that this machine can simulate power loss on a disk.
 ///
 /// # Errors
-/// What is missing.
+/// Names the missing prerequisite.
 pub(crate) fn available() -> Result<(), String> {
     testkit::disk::available()
 }
 
-/// Nodes lose their power at one moment: the network first, so that no last word gets out; then the
-/// disks, which keep only what was synced; then the processes.
+/// Simulates a simultaneous power loss. Cuts the network first so that no packet escapes, then
+/// drops unsynced data, then kills the processes.
 pub(super) fn power(world: &mut World, hit: &[u64]) -> Result<Injected> {
     let ends: Vec<End> = hit.iter().map(|id| End::node(*id)).collect();
-    let everybody = world.ends();
-    let silence = world
+    let all = world.ends();
+    let partition = world
         .control
-        .impair(between(&ends, &everybody), Impairment::CUT);
+        .impair(between(&ends, &all), Impairment::CUT);
     for id in hit {
         world.cut_power(*id)?;
     }
@@ -39,17 +39,17 @@ pub(super) fn power(world: &mut World, hit: &[u64]) -> Result<Injected> {
         world.kill(*id)?;
     }
     let mut injected =
-        Injected::of(hit.to_vec(), format!("{hit:?} without power")).holding(silence);
+        Injected::of(hit.to_vec(), format!("{hit:?} without power")).holding(partition);
     injected.stopped.extend(hit);
     injected.dark.extend(hit);
     Ok(injected)
 }
 
-/// The next write is torn, and the node gone with it.
+/// Tears the node's next write and kills the node.
 pub(super) fn torn_tail(world: &mut World, target: u64, chance: &mut Chance) -> Result<Injected> {
     let page = world.page(target)?;
     page.set(Field::WriteTorn, 1)?;
-    let torn = Fault(page, Field::WriteTorn);
+    let torn = FieldGuard(page, Field::WriteTorn);
     wait(Duration::from_secs(5), "a write is torn", || {
         Ok(!world.is_running(target))
     })?;
@@ -61,12 +61,12 @@ pub(super) fn torn_tail(world: &mut World, target: u64, chance: &mut Chance) -> 
     Ok(injected)
 }
 
-/// A bit flips somewhere in what a stopped node has written.
+/// Kills a node and flips one bit in its data folder.
 pub(super) fn flipped_bit(world: &mut World, target: u64, chance: &mut Chance) -> Result<Injected> {
     world.kill(target)?;
     let mut files = Vec::new();
     files_below(&world.data(target), &mut files)?;
-    // A file is hit as often as its share of the bytes that are in use.
+    // Try random files until one has a non-zero byte to corrupt.
     for _ in 0..200 {
         let file = chance.pick(&files).clone();
         if let Some(at) = flip(&file, chance)? {
@@ -84,7 +84,7 @@ pub(super) fn flipped_bit(world: &mut World, target: u64, chance: &mut Chance) -
     bail!("node {target} has written nothing yet")
 }
 
-/// Flips a bit in a byte that is not zero: where nothing is written yet, nothing can be damaged.
+/// Flips a bit in a random non-zero byte and returns its offset. Zero bytes may be unused space.
 fn flip(path: &Path, chance: &mut Chance) -> Result<Option<u64>> {
     let file = File::options().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
@@ -108,7 +108,7 @@ fn flip(path: &Path, chance: &mut Chance) -> Result<Option<u64>> {
 fn files_below(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
         let path = entry?.path();
-        // Written once, by the command that made the node; losing them is another fault than this.
+        // Skip the files written only at node creation. Losing them is a different fault.
         let is_identity = path
             .file_name()
             .is_some_and(|name| name == "identity" || name == "lock");
@@ -121,16 +121,16 @@ fn files_below(folder: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// A fault of the page that ends with the value.
-struct Fault(Arc<Page>, Field);
+/// Clears a field of the shim's control page on drop.
+struct FieldGuard(Arc<Page>, Field);
 
-impl Drop for Fault {
+impl Drop for FieldGuard {
     fn drop(&mut self) {
         let _ = self.0.set(self.1, 0);
     }
 }
 
-/// Writes or syncs fail, or take long. A node whose disk has failed is started again at the end, as an
+/// Makes writes or syncs fail or slow down. After I/O errors, healing restarts the node, as an
 /// operator would.
 pub(super) fn failing(world: &World, target: u64, class: Class) -> Result<Injected> {
     let page = world.page(target)?;
@@ -139,18 +139,18 @@ pub(super) fn failing(world: &World, target: u64, class: Class) -> Result<Inject
         Class::SyncError => (Field::SyncEioPpm, 500_000, "half of the syncs fails"),
         Class::SlowDisk => (Field::SyncDelayUs, 80_000, "80 ms more for each sync"),
         Class::StalledDisk => (Field::SyncDelayUs, 600_000_000, "no sync returns"),
-        other => bail!("{} is no fault of the disk", other.name()),
+        other => bail!("{} is not a disk fault", other.name()),
     };
     page.set(field, value)?;
     let mut injected =
-        Injected::of(vec![target], format!("{target}: {told}")).holding(Fault(page, field));
+        Injected::of(vec![target], format!("{target}: {told}")).holding(FieldGuard(page, field));
     if matches!(class, Class::WriteError | Class::SyncError) {
         injected.undo.push(Undo::Restart(target));
     }
     Ok(injected)
 }
 
-/// A file that takes all the space there is; gone with the value.
+/// A file that fills the disk, deleted on drop.
 struct Filler(PathBuf);
 
 impl Drop for Filler {
@@ -159,12 +159,12 @@ impl Drop for Filler {
     }
 }
 
-/// No space is left on the node's disk.
+/// Fills the node's disk.
 pub(super) fn full(world: &World, target: u64) -> Result<Injected> {
     let path = world.disk(target)?.join("filler");
     let mut file = File::create(&path)?;
     let filler = Filler(path);
-    // First what can be had at once, then the rest to the last block.
+    // Allocate in shrinking steps, down to the last block.
     let mut step: libc::off_t = 64 << 20;
     let mut length: libc::off_t = 0;
     while step >= 4096 {
@@ -179,11 +179,11 @@ pub(super) fn full(world: &World, target: u64) -> Result<Injected> {
         "{target}: the disk is full ({} MiB of filler)",
         length >> 20
     );
-    // What the journal holds in reserve is enough for a while: writes fail as well when it is used up.
+    // The journal's preallocated space would hide the fault, so the shim also returns ENOSPC.
     let page = world.page(target)?;
     page.set(Field::WriteEnospc, 1)?;
     let mut injected = Injected::of(vec![target], told)
-        .holding(Fault(page, Field::WriteEnospc))
+        .holding(FieldGuard(page, Field::WriteEnospc))
         .holding(filler);
     injected.undo.push(Undo::Restart(target));
     Ok(injected)

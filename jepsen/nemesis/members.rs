@@ -1,4 +1,4 @@
-//! Faults that an operator makes: nodes that are stopped, drained, removed, replaced, or away for long.
+//! Operator actions as faults: restart, drain, replacement, leader transfer and long downtime.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use super::{Injected, Undo};
 use crate::api::{Answer, Api};
 use crate::run::world::{READY_MAX, World};
 
-/// A node has people again only after the others have heard that it takes them.
-const SETTLE_MAX: Duration = Duration::from_secs(20);
-/// Tried meanwhile, so that the others agree on more than a node that goes away may have received of its own.
+/// Timeout for a drained node to move all its participants.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of writes attempted while a node is down, so that its log falls far behind.
 const ENTRIES: usize = 480;
-/// Of them so many are missing at least.
+/// Minimum number of purged log entries that the stopped node must lack.
 const MISSING_MIN: u64 = 100;
-/// Writers that make them.
+/// Number of concurrent writers that grow the log.
 const WRITERS: usize = 24;
 
-/// What an injection left to be done. Gives remarks for the report.
+/// Runs one healing step. Returns a remark for the report, if any.
 pub(super) fn undo(undo: Undo, world: &mut World) -> Result<Option<String>> {
     match undo {
         Undo::Resume(id) => {
@@ -30,7 +30,7 @@ pub(super) fn undo(undo: Undo, world: &mut World) -> Result<Option<String>> {
             let ended = !world.is_running(id);
             world.kill(id)?;
             world.start(id)?;
-            Ok(ended.then(|| format!("node {id} had ended by itself")))
+            Ok(ended.then(|| format!("node {id} had exited")))
         }
         Undo::Rejoin(id) => {
             rejoin(world, id)?;
@@ -58,7 +58,7 @@ fn rejoin(world: &mut World, id: u64) -> Result<()> {
     world.start(id)
 }
 
-/// Taken out of the cluster; comes back with an empty disk.
+/// Kills a node and removes it from the cluster. Healing rejoins it with an empty disk.
 pub(super) fn replace(world: &mut World, target: u64) -> Result<Injected> {
     world.kill(target)?;
     let removed = world.admin_elsewhere(target, &["remove-node", &target.to_string()]);
@@ -68,7 +68,7 @@ pub(super) fn replace(world: &mut World, target: u64) -> Result<Injected> {
     Ok(injected)
 }
 
-/// Away until the others have forgotten what it lacks, and only a snapshot helps it.
+/// Kills a node, then grows and purges the log, so that the node needs a snapshot to catch up.
 pub(super) fn away(world: &mut World, target: u64) -> Result<Injected> {
     world.kill(target)?;
     let mut injected = Injected::of(vec![target], String::new());
@@ -79,7 +79,7 @@ pub(super) fn away(world: &mut World, target: u64) -> Result<Injected> {
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
             let url = &urls[writer % urls.len()];
-            scope.spawn(move || write_much(url, writer));
+            scope.spawn(move || grow_log(url, writer));
         }
     });
     let mut missing = u64::MAX;
@@ -91,11 +91,11 @@ pub(super) fn away(world: &mut World, target: u64) -> Result<Injected> {
     if missing < MISSING_MIN {
         bail!("node {target} lacks {missing} entries, too few to be sure that it needs a snapshot");
     }
-    injected.told = format!("{target} away for {missing} entries that all others have forgotten");
+    injected.told = format!("{target} missed {missing} entries that all other nodes have purged");
     Ok(injected)
 }
 
-fn write_much(url: &str, writer: usize) {
+fn grow_log(url: &str, writer: usize) {
     let api = Api::new(url);
     let room = format!("much-{writer}");
     let mut created = false;
@@ -112,7 +112,7 @@ fn write_much(url: &str, writer: usize) {
     }
 }
 
-/// One node after the other is asked to stop, and started again when it has.
+/// Gracefully restarts each node in turn.
 pub(super) fn rolling_restart(world: &mut World) -> Result<Injected> {
     let ids: Vec<u64> = world.ids().collect();
     for id in &ids {
@@ -124,19 +124,19 @@ pub(super) fn rolling_restart(world: &mut World) -> Result<Injected> {
     Ok(Injected::of(ids, "all, one after the other".to_owned()))
 }
 
-/// Its people move to others; it takes people again at the end.
+/// Drains a node. Healing resumes it.
 pub(super) fn drain(world: &mut World, target: u64) -> Result<Injected> {
     let mut injected = Injected::of(vec![target], format!("{target} drained"));
     injected.undo.push(Undo::Resume(target));
     let id = target.to_string();
     world.admin_elsewhere(target, &["drain-node", &id])?;
-    wait(SETTLE_MAX, "a drained node has nobody", || {
+    wait(DRAIN_TIMEOUT, "a drained node has no participants", || {
         Ok(world.participants_of(target)? == 0)
     })?;
     Ok(injected)
 }
 
-/// The next node leads.
+/// Transfers Raft leadership to another node.
 pub(super) fn transfer(world: &mut World, target: u64) -> Result<Injected> {
     let to = world.another(target)?;
     world
@@ -144,6 +144,6 @@ pub(super) fn transfer(world: &mut World, target: u64) -> Result<Injected> {
         .admin_of(target, &["transfer-leader", &to.to_string()])?;
     Ok(Injected::of(
         Vec::new(),
-        format!("{target} hands the lead to {to}"),
+        format!("{target} transfers leadership to {to}"),
     ))
 }

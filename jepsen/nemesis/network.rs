@@ -1,4 +1,4 @@
-//! Faults of the network: who hears whom, and how well.
+//! Network faults: partitions and link impairments.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,63 +15,63 @@ use crate::run::world::World;
 
 const MS: u64 = 1_000_000;
 
-/// Puts one of the network's faults into force.
+/// Injects a network fault.
 pub(super) fn inject(
     class: Class,
     world: &World,
     target: u64,
     chance: &mut Chance,
 ) -> Result<Injected> {
-    let (pairs, hit, told) = concerned(class, world, target, chance)?;
+    let (pairs, hit, told) = affected_links(class, world, target, chance)?;
     let injected = Injected::of(hit, told);
     if class == Class::Flapping {
         let flapper = Flapper::start(world.control.clone(), pairs, chance.next());
         return Ok(injected.holding(flapper));
     }
-    let force = world.control.impair(pairs, impairment(class, chance));
-    Ok(injected.holding(force))
+    let guard = world.control.impair(pairs, impairment(class, chance));
+    Ok(injected.holding(guard))
 }
 
-/// What is wrong with the links concerned.
+/// Returns the link impairment for a fault class, with random parameters.
 fn impairment(class: Class, chance: &mut Chance) -> Impairment {
-    let calm = Impairment::default();
+    let unimpaired = Impairment::default();
     match class {
         Class::Delay => Impairment {
             delay_ns: (20 + chance.below(80)) * MS,
-            ..calm
+            ..unimpaired
         },
         Class::Jitter => Impairment {
             delay_ns: 20 * MS,
             jitter_ns: (10 + chance.below(30)) * MS,
-            ..calm
+            ..unimpaired
         },
         Class::Loss => Impairment {
             loss: 0.02 + chance.share() * 0.18,
-            ..calm
+            ..unimpaired
         },
         Class::Duplication => Impairment {
             duplicate: 0.05 + chance.share() * 0.3,
-            ..calm
+            ..unimpaired
         },
         Class::Reorder => Impairment {
             delay_ns: 5 * MS,
             reorder: 0.05 + chance.share() * 0.2,
-            ..calm
+            ..unimpaired
         },
         Class::Corruption => Impairment {
             corrupt: 0.01 + chance.share() * 0.05,
-            ..calm
+            ..unimpaired
         },
         Class::Bandwidth => Impairment {
             rate_bps: 300_000 + chance.below(1_700_000),
-            ..calm
+            ..unimpaired
         },
         _ => Impairment::CUT,
     }
 }
 
-/// Which directed links a fault concerns, whom it hits, and what that is in words.
-fn concerned(
+/// Returns the directed links and the nodes that a fault affects, and a description.
+fn affected_links(
     class: Class,
     world: &World,
     target: u64,
@@ -80,40 +80,40 @@ fn concerned(
     let ids: Vec<u64> = world.ids().collect();
     let end = |ids: &[u64]| -> Vec<End> { ids.iter().map(|id| End::node(*id)).collect() };
     let others: Vec<u64> = ids.iter().copied().filter(|id| *id != target).collect();
-    // Those after the target, in a circle.
-    let circle: Vec<u64> = (0..ids.len())
+    // All nodes in ring order, starting at the target.
+    let ring: Vec<u64> = (0..ids.len())
         .map(|step| ids[(usize::try_from(target - 1).unwrap_or(0) + step) % ids.len()])
         .collect();
     let minority = ids.len() / 2;
     let clients = world.client_ends();
     Ok(match class {
         Class::Halves => {
-            // With the leader on the smaller side, and on the larger one.
+            // Put the leader in the minority or the majority at random.
             let few = if chance.below(2) == 0 {
-                circle[..minority].to_vec()
+                ring[..minority].to_vec()
             } else {
-                circle[ids.len() - minority..].to_vec()
+                ring[ids.len() - minority..].to_vec()
             };
             let many: Vec<u64> = ids.iter().copied().filter(|id| !few.contains(id)).collect();
             let told = format!("{few:?} | {many:?}");
             (between(&end(&few), &end(&many)), few, told)
         }
         Class::Ring => {
-            let count = circle.len();
+            let count = ring.len();
             let mut pairs = Pairs::new();
             for one in 0..count {
                 for two in one + 1..count {
                     let apart = (two - one).min(count - (two - one));
                     if apart > count / 4 {
-                        pairs.extend(between(&end(&[circle[one]]), &end(&[circle[two]])));
+                        pairs.extend(between(&end(&[ring[one]]), &end(&[ring[two]])));
                     }
                 }
             }
-            (pairs, Vec::new(), format!("ring {circle:?}"))
+            (pairs, Vec::new(), format!("ring {ring:?}"))
         }
         Class::Bridge => {
-            let side = (circle.len() - 1) / 2;
-            let (left, right) = (&circle[1..=side], &circle[side + 1..]);
+            let side = (ring.len() - 1) / 2;
+            let (left, right) = (&ring[1..=side], &ring[side + 1..]);
             let told = format!("{left:?} - {target} - {right:?}");
             (between(&end(left), &end(right)), Vec::new(), told)
         }
@@ -122,7 +122,7 @@ fn concerned(
             (
                 pairs.collect(),
                 vec![target],
-                format!("{target} hears no node"),
+                format!("{target} receives from no node"),
             )
         }
         Class::Link => {
@@ -132,23 +132,23 @@ fn concerned(
         }
         Class::Flapping => {
             let pairs = between(&end(&[target]), &end(&others));
-            (pairs, vec![target], format!("{target} comes and goes"))
+            (pairs, vec![target], format!("{target} is flapping"))
         }
         Class::ClientCut => {
-            // Operators and the server API have another way.
-            let people: Vec<End> = clients
+            // The admin and server APIs stay reachable.
+            let participants: Vec<End> = clients
                 .iter()
                 .copied()
                 .filter(|end| *end != End::JUDGE)
                 .collect();
-            let pairs = between(&end(&[target]), &people);
+            let pairs = between(&end(&[target]), &participants);
             (pairs, Vec::new(), format!("{target} -/- clients"))
         }
         Class::Bandwidth => {
             let mut all = end(&others);
             all.extend(&clients);
             let pairs = between(&end(&[target]), &all);
-            (pairs, vec![target], format!("{target} on a slow line"))
+            (pairs, vec![target], format!("{target} is rate limited"))
         }
         Class::Delay
         | Class::Jitter
@@ -164,11 +164,11 @@ fn concerned(
             }
             (between(&end(&ids), &all), Vec::new(), told)
         }
-        other => bail!("{} is no fault of the network", other.name()),
+        other => bail!("{} is not a network fault", other.name()),
     })
 }
 
-/// Cuts and heals, again and again, until it ends.
+/// Repeatedly cuts and heals links until dropped.
 struct Flapper {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -181,9 +181,9 @@ impl Flapper {
         let mut chance = Chance(seed);
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                let force = control.impair(pairs.clone(), Impairment::CUT);
+                let guard = control.impair(pairs.clone(), Impairment::CUT);
                 std::thread::sleep(Duration::from_millis(50 + chance.below(400)));
-                drop(force);
+                drop(guard);
                 std::thread::sleep(Duration::from_millis(50 + chance.below(400)));
             }
         });

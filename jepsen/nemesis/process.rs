@@ -1,4 +1,4 @@
-//! Faults of a node's process: killed, paused, starved.
+//! Process faults: kill, pause, and CPU or memory starvation.
 
 use std::fs;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -13,7 +13,7 @@ use super::Injected;
 use crate::net::emulator::Chance;
 use crate::run::world::World;
 
-/// SIGKILL; started again at the end.
+/// Sends SIGKILL to a node. Healing restarts it.
 pub(super) fn kill(world: &mut World, target: u64) -> Result<Injected> {
     world.kill(target)?;
     let mut injected = Injected::of(vec![target], format!("{target} killed"));
@@ -21,40 +21,40 @@ pub(super) fn kill(world: &mut World, target: u64) -> Result<Injected> {
     Ok(injected)
 }
 
-/// SIGSTOP until the value ends.
+/// Pauses a node with SIGSTOP until the fault is healed.
 pub(super) fn pause(world: &World, target: u64) -> Result<Injected> {
-    let pid = world.pid(target).context("the node does not run")?;
-    let paused = Paused(Handle::open(pid)?);
+    let pid = world.pid(target).context("the node is not running")?;
+    let paused = Paused(PidFd::open(pid)?);
     paused.0.signal(libc::SIGSTOP)?;
     Ok(Injected::of(vec![target], format!("{target} paused")).holding(paused))
 }
 
-struct Paused(Handle);
+struct Paused(PidFd);
 
 impl Drop for Paused {
     fn drop(&mut self) {
-        // It may have been killed meanwhile.
+        // Another fault may have killed the process.
         let _ = self.0.signal(libc::SIGCONT);
     }
 }
 
-/// A process, whatever becomes of its number.
-struct Handle(OwnedFd);
+/// A pidfd, which is safe against pid reuse.
+struct PidFd(OwnedFd);
 
-impl Handle {
+impl PidFd {
     #[expect(unsafe_code, reason = "pidfd_open has no safe wrapper")]
     fn open(pid: u32) -> Result<Self> {
-        // SAFETY: a plain system call; its result is checked before it is taken for a descriptor.
+        // SAFETY: the call takes no pointers, and its result is checked before use.
         let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
         ensure!(fd >= 0, "pidfd_open: {}", std::io::Error::last_os_error());
-        // SAFETY: the descriptor was just opened and belongs to nobody else.
+        // SAFETY: the descriptor was just opened and has no other owner.
         Ok(Self(unsafe { OwnedFd::from_raw_fd(i32::try_from(fd)?) }))
     }
 
     #[expect(unsafe_code, reason = "pidfd_send_signal has no safe wrapper")]
     fn signal(&self, signal: libc::c_int) -> Result<()> {
         let fd = self.0.as_raw_fd();
-        // SAFETY: the descriptor is open, and no information is passed.
+        // SAFETY: the descriptor is open, and the `siginfo_t` pointer may be null.
         let done = unsafe {
             libc::syscall(
                 libc::SYS_pidfd_send_signal,
@@ -69,22 +69,22 @@ impl Handle {
     }
 }
 
-/// Which way of control groups the machine has.
+/// The machine's cgroup version and mount points.
 #[derive(Clone, Debug)]
 pub(crate) enum Controllers {
     /// One hierarchy for each controller.
     V1 { cpu: PathBuf, memory: PathBuf },
-    /// One for all.
+    /// A unified hierarchy.
     V2(PathBuf),
 }
 
-/// What the machine has.
+/// Locates the CPU and memory cgroup controllers.
 ///
 /// # Errors
-/// What is missing.
+/// Fails if either controller is missing.
 pub(crate) fn controllers() -> Result<Controllers> {
     let mut last = None;
-    // `ip netns exec` mounts a /sys without them; the process that made the namespaces sees the real one.
+    // `ip netns exec` mounts a /sys without cgroups, so also try the parent process's /sys.
     let parent = Path::new("/proc")
         .join(std::os::unix::process::parent_id().to_string())
         .join("root")
@@ -95,7 +95,7 @@ pub(crate) fn controllers() -> Result<Controllers> {
             Err(failure) => last = Some(failure),
         }
     }
-    Err(last.context("no place to look at")?)
+    Err(last.context("no cgroup mount found")?)
 }
 
 fn controllers_at(root: &Path) -> Result<Controllers> {
@@ -116,21 +116,21 @@ fn controllers_at(root: &Path) -> Result<Controllers> {
     bail!("neither cgroup v1 nor v2 at {}", root.display())
 }
 
-/// A control group with one process in it, which goes back where it was when the value ends.
-struct Group {
+/// A cgroup for one process. On drop, the process moves to the root cgroup.
+struct Cgroup {
     folder: PathBuf,
-    back: PathBuf,
+    root_procs: PathBuf,
     pid: u32,
 }
 
-impl Group {
-    /// Makes it under a controller's folder; `name` is unique in this run.
-    fn make(controller: &Path, name: &str, pid: u32) -> Result<Self> {
+impl Cgroup {
+    /// Creates the cgroup in a controller's folder. `name` must be unique in this run.
+    fn create(controller: &Path, name: &str, pid: u32) -> Result<Self> {
         let folder = controller.join(name);
         fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
         Ok(Self {
             folder,
-            back: controller.join("cgroup.procs"),
+            root_procs: controller.join("cgroup.procs"),
             pid,
         })
     }
@@ -145,36 +145,36 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for Cgroup {
     fn drop(&mut self) {
-        let _ = fs::write(&self.back, self.pid.to_string());
+        let _ = fs::write(&self.root_procs, self.pid.to_string());
         for _ in 0..50 {
             if fs::remove_dir(&self.folder).is_ok() {
                 return;
             }
-            // A killed process leaves its group a moment after it is waited for.
+            // A killed process leaves its cgroup shortly after it is reaped.
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 }
 
-/// Little of a core, until the value ends.
+/// Limits a node to a few percent of a CPU until the fault is healed.
 pub(super) fn starve_cpu(world: &World, target: u64, chance: &mut Chance) -> Result<Injected> {
-    /// Of 50 ms.
+    /// CPU quotas per 50 ms period.
     const QUOTAS_US: [u64; 3] = [1000, 2000, 4000];
     let quota = *chance.pick(&QUOTAS_US);
-    let pid = world.pid(target).context("the node does not run")?;
+    let pid = world.pid(target).context("the node is not running")?;
     let name = world.group_name(target, "cpu");
     let group = match controllers()? {
         Controllers::V1 { cpu, .. } => {
-            let group = Group::make(&cpu, &name, pid)?;
+            let group = Cgroup::create(&cpu, &name, pid)?;
             group.set("cpu.cfs_period_us", "50000")?;
             group.set("cpu.cfs_quota_us", &quota.to_string())?;
             group
         }
         Controllers::V2(root) => {
             let _ = fs::write(root.join("cgroup.subtree_control"), "+cpu");
-            let group = Group::make(&root, &name, pid)?;
+            let group = Cgroup::create(&root, &name, pid)?;
             group.set("cpu.max", &format!("{quota} 50000"))?;
             group
         }
@@ -184,51 +184,51 @@ pub(super) fn starve_cpu(world: &World, target: u64, chance: &mut Chance) -> Res
     Ok(Injected::of(vec![target], told).holding(group))
 }
 
-/// Something beside the node eats all memory that both may have, and the kernel kills the node for it.
-/// Started again at the end.
+/// Exhausts the memory of the node's cgroup, so that the OOM killer kills the node. Healing
+/// restarts it.
 pub(super) fn starve_memory(world: &mut World, target: u64) -> Result<Injected> {
     const LIMIT: &str = "16777216";
-    let pid = world.pid(target).context("the node does not run")?;
+    let pid = world.pid(target).context("the node is not running")?;
     let name = world.group_name(target, "memory");
     let group = match controllers()? {
         Controllers::V1 { memory, .. } => {
-            let group = Group::make(&memory, &name, pid)?;
+            let group = Cgroup::create(&memory, &name, pid)?;
             group.set("memory.limit_in_bytes", LIMIT)?;
             group
         }
         Controllers::V2(root) => {
             let _ = fs::write(root.join("cgroup.subtree_control"), "+memory");
-            let group = Group::make(&root, &name, pid)?;
+            let group = Cgroup::create(&root, &name, pid)?;
             group.set("memory.max", LIMIT)?;
             group
         }
     };
     group.enter()?;
-    // Which of the two the kernel takes is not what is tested.
+    // Make the OOM killer choose the node.
     fs::write(format!("/proc/{pid}/oom_score_adj"), "1000")?;
     let script = r#"echo $$ > "$1/cgroup.procs" && exec tail /dev/zero"#;
-    let eater = Command::new("sh")
+    let hog = Command::new("sh")
         .args(["-c", script, "sh"])
         .arg(&group.folder)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
-    let eater = Eater(eater);
+    let hog = MemoryHog(hog);
     wait(Duration::from_secs(5), "the kernel kills the node", || {
         Ok(!world.is_running(target))
     })?;
     world.kill(target)?;
-    drop(eater);
-    let told = format!("{target}: killed for want of memory");
+    drop(hog);
+    let told = format!("{target}: killed by the OOM killer");
     let mut injected = Injected::of(vec![target], told).holding(group);
     injected.stopped.push(target);
     Ok(injected)
 }
 
-/// Ends with its value.
-struct Eater(Child);
+/// A process that consumes memory, killed on drop.
+struct MemoryHog(Child);
 
-impl Drop for Eater {
+impl Drop for MemoryHog {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

@@ -1,10 +1,8 @@
-//! The emulator: one thread that hands every packet on to the namespace of its destination, as late and
-//! as damaged as the faults in force say.
+//! The network emulator: one thread that routes every packet and applies the active impairments.
 //!
-//! The thread runs at a real-time priority, so that a busy machine adds little: `late_max_ms` says how much, and a
-//! run's timing counts only where that is small. Chance is seeded; packets of a link keep their order
-//! unless reordering is asked for. Datagrams between nodes and clients can be copied to a judge
-//! (its tap).
+//! The thread has real-time priority. `late_max_ms` reports its scheduling delay, and timings are
+//! valid only if that is small. Randomness is seeded. A link preserves packet order unless
+//! reordering is injected. A tap copies datagrams between nodes and clients to a checker.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -22,16 +20,16 @@ use super::tun::{self, Tun};
 use crate::clock::now_ms;
 use crate::wire::packet::{Datagram, Hardware};
 
-/// Longest wait without a packet: how late the end of a run may be noticed.
+/// Poll timeout, which bounds the delay of a shutdown.
 const IDLE_NS: u64 = 20_000_000;
-/// Packets taken from one device before the others get a turn.
+/// Maximum number of packets read from one device per poll.
 const BATCH: usize = 64;
-/// Copies that wait for the judge; what does not fit is counted and makes the proof undecided.
+/// Capacity of the tap queue. An overflow is counted and makes the wire check undecided.
 const TAPPED_MAX: usize = 100_000;
-/// Packets that wait to be delayed; more are dropped, as a real queue would.
-const WAITING_MAX: usize = 200_000;
+/// Capacity of the delay queue. Further packets are dropped.
+const DELAYED_MAX: usize = 200_000;
 
-/// What the emulator has done so far.
+/// The emulator's packet counters.
 #[derive(Default)]
 struct Counters {
     forwarded: AtomicU64,
@@ -45,27 +43,27 @@ struct Counters {
     late_max_ns: AtomicU64,
 }
 
-/// A reading of the counters.
+/// A snapshot of the emulator's counters.
 #[derive(Clone, Copy, Default, Debug, serde::Serialize)]
 pub(crate) struct Stats {
-    /// Packets handed on.
+    /// Packets forwarded.
     pub(crate) forwarded: u64,
-    /// Packets that met a cut link.
+    /// Packets dropped on a cut link.
     pub(crate) cut: u64,
     pub(crate) lost: u64,
-    /// Packets for which a rate's queue had no room.
+    /// Packets dropped because a queue was full.
     pub(crate) queue_full: u64,
     pub(crate) duplicated: u64,
     pub(crate) corrupted: u64,
     pub(crate) reordered: u64,
-    /// Copies that the judge was too slow for.
+    /// Datagrams not copied because the tap queue was full.
     pub(crate) untapped: u64,
-    /// How late a delayed packet was handed on, at most, since the last reading.
+    /// Maximum delivery delay beyond the scheduled time, since the previous snapshot.
     pub(crate) late_max_ms: f64,
 }
 
-/// What the thread and its owner share. The effects have two owners because faults are injected
-/// while packets pass; the thread takes the lock only when `version` has changed.
+/// State shared by the emulator thread and the nemesis. The thread locks `effects` only when
+/// `version` has changed.
 struct Shared {
     effects: Mutex<Effects>,
     version: AtomicU64,
@@ -74,13 +72,13 @@ struct Shared {
     tap: Mutex<Option<SyncSender<Datagram>>>,
 }
 
-/// A running emulator; ends with its value.
+/// A running emulator, stopped on drop.
 pub(crate) struct Emulator {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// An effect in force; it ends with its value.
+/// Removes an impairment on drop.
 pub(crate) struct InForce {
     shared: Arc<Shared>,
     number: u64,
@@ -94,12 +92,12 @@ impl Drop for InForce {
     }
 }
 
-/// Handle by which faults are injected.
+/// Handle for injecting network faults.
 #[derive(Clone)]
 pub(crate) struct Control(Arc<Shared>);
 
 impl Control {
-    /// Puts an impairment into force with the next packet.
+    /// Applies an impairment to `pairs` until the returned guard is dropped.
     pub(crate) fn impair(&self, pairs: Pairs, impairment: Impairment) -> InForce {
         let mut effects = self.0.effects.lock().expect("no holder panics");
         let number = effects.add(pairs, impairment);
@@ -115,7 +113,7 @@ impl Control {
         self.0.effects.lock().expect("no holder panics").is_empty()
     }
 
-    /// Reads the counters; the greatest lateness begins anew.
+    /// Returns the counters and resets the maximum lateness.
     pub(crate) fn stats(&self) -> Stats {
         let counters = &self.0.counters;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -132,7 +130,7 @@ impl Control {
         }
     }
 
-    /// Copies UDP between nodes and clients from now on.
+    /// Starts copying UDP datagrams between nodes and clients to the returned channel.
     pub(crate) fn tap(&self) -> Receiver<Datagram> {
         let (sender, receiver) = sync_channel(TAPPED_MAX);
         *self.0.tap.lock().expect("no holder panics") = Some(sender);
@@ -140,7 +138,7 @@ impl Control {
         receiver
     }
 
-    /// Ends the copying, so that the receiver comes to an end.
+    /// Stops the tap and closes its channel.
     pub(crate) fn untap(&self) {
         *self.0.tap.lock().expect("no holder panics") = None;
         self.0.version.fetch_add(1, Ordering::Release);
@@ -148,10 +146,10 @@ impl Control {
 }
 
 impl Emulator {
-    /// Opens a device in each namespace, with these ends, and begins to hand packets on.
+    /// Opens a TUN device with the given hosts in each namespace, and starts routing.
     ///
     /// # Errors
-    /// What the kernel refuses.
+    /// Fails if a device or the thread cannot be created.
     pub(crate) fn start(namespaces: &[(String, Vec<End>)], seed: u64) -> Result<Self> {
         let shared = Arc::new(Shared {
             effects: Mutex::default(),
@@ -162,7 +160,7 @@ impl Emulator {
         });
         let (own, namespaces) = (shared.clone(), namespaces.to_vec());
         let (started, has_started) = sync_channel(1);
-        // Devices are opened on the thread, whose namespace changes meanwhile.
+        // Open the devices on the new thread, because opening switches the thread's namespace.
         let thread = std::thread::Builder::new()
             .name("emulator".to_owned())
             .spawn(move || match Router::new(&namespaces, seed, own) {
@@ -172,11 +170,11 @@ impl Emulator {
                 }
                 Err(failure) => drop(started.send(Err(failure))),
             })?;
-        let goes_first = has_started
+        let is_realtime = has_started
             .recv()
             .map_err(|_| anyhow!("the emulator's thread panicked"))?
             .context("the emulator")?;
-        if !goes_first {
+        if !is_realtime {
             crate::say("the emulator has no real-time priority: timing on a busy machine is rough");
         }
         Ok(Self {
@@ -185,7 +183,7 @@ impl Emulator {
         })
     }
 
-    /// The handle for faults.
+    /// Returns a handle for injecting faults.
     pub(crate) fn control(&self) -> Control {
         Control(self.shared.clone())
     }
@@ -200,18 +198,18 @@ impl Drop for Emulator {
     }
 }
 
-/// A directed link while the emulator runs.
+/// State of an impaired directed link.
 #[derive(Clone, Copy, Default)]
 struct Link {
     impairment: Impairment,
-    /// When the rate has sent what waits for it.
+    /// Time at which the rate limiter's queue is empty.
     free_at: u64,
-    /// When the last packet that keeps its order is handed on.
+    /// Delivery time of the last in-order packet.
     last_due: u64,
 }
 
-/// A packet that waits: when, in which order, to which device.
-type Waiting = Reverse<(u64, u64, usize, usize)>;
+/// A delayed packet: due time, sequence number, device index and buffer slot.
+type Delayed = Reverse<(u64, u64, usize, usize)>;
 
 struct Router {
     shared: Arc<Shared>,
@@ -222,7 +220,7 @@ struct Router {
     version: u64,
     tap: Option<SyncSender<Datagram>>,
     chance: Chance,
-    waiting: BinaryHeap<Waiting>,
+    delayed: BinaryHeap<Delayed>,
     sequence: u64,
     packets: Vec<Vec<u8>>,
     free: Vec<usize>,
@@ -247,7 +245,7 @@ impl Router {
             version: 0,
             tap: None,
             chance: Chance(seed),
-            waiting: BinaryHeap::new(),
+            delayed: BinaryHeap::new(),
             sequence: 0,
             packets: Vec::new(),
             free: Vec::new(),
@@ -267,7 +265,7 @@ impl Router {
         let mut buffer = [0_u8; 2048];
         while !self.shared.stop.load(Ordering::Acquire) {
             self.deliver_due(now_ns());
-            let next = self.waiting.peek().map(|Reverse((due, ..))| *due);
+            let next = self.delayed.peek().map(|Reverse((due, ..))| *due);
             let wait = next.map_or(IDLE_NS, |due| due.saturating_sub(now_ns()).min(IDLE_NS));
             tun::wait(&mut polled, wait);
             self.refresh();
@@ -279,13 +277,13 @@ impl Router {
                     let Some(length) = self.tuns[index].read(&mut buffer) else {
                         break;
                     };
-                    self.pass(&mut buffer[..length]);
+                    self.route(&mut buffer[..length]);
                 }
             }
         }
     }
 
-    /// Takes over what was injected or healed meanwhile.
+    /// Reloads the impairments and the tap if they have changed.
     fn refresh(&mut self) {
         let version = self.shared.version.load(Ordering::Acquire);
         if version == self.version {
@@ -304,11 +302,11 @@ impl Router {
     }
 
     fn deliver_due(&mut self, now: u64) {
-        while let Some(Reverse((due, _, device, slot))) = self.waiting.peek().copied() {
+        while let Some(Reverse((due, _, device, slot))) = self.delayed.peek().copied() {
             if due > now {
                 return;
             }
-            self.waiting.pop();
+            self.delayed.pop();
             let late = &self.shared.counters.late_max_ns;
             late.fetch_max(now - due, Ordering::Relaxed);
             self.tuns[device].write(&self.packets[slot]);
@@ -316,8 +314,8 @@ impl Router {
         }
     }
 
-    /// One packet: where to, and what becomes of it on the way.
-    fn pass(&mut self, packet: &mut [u8]) {
+    /// Routes one packet and applies its link's impairment.
+    fn route(&mut self, packet: &mut [u8]) {
         let Some((from, to)) = ends(packet) else {
             return;
         };
@@ -328,7 +326,7 @@ impl Router {
         let count = |counter: &AtomicU64| counter.fetch_add(1, Ordering::Relaxed);
         let known = self.links.get(&(from, to));
         if !known.is_some_and(|link| link.impairment.cut) {
-            // What the node sent is judged, not what the way made of it.
+            // Tap before impairing, so that the checker sees the packet as it was sent.
             self.copy(from, to, packet);
         }
         let Some(link) = self.links.get_mut(&(from, to)) else {
@@ -383,12 +381,12 @@ impl Router {
         };
         count(&counters.forwarded);
         for _ in 0..copies {
-            self.later(due, device, packet);
+            self.schedule(due, device, packet);
         }
     }
 
-    fn later(&mut self, due: u64, device: usize, packet: &[u8]) {
-        if self.waiting.len() >= WAITING_MAX {
+    fn schedule(&mut self, due: u64, device: usize, packet: &[u8]) {
+        if self.delayed.len() >= DELAYED_MAX {
             self.shared
                 .counters
                 .queue_full
@@ -402,12 +400,12 @@ impl Router {
         self.packets[slot].clear();
         self.packets[slot].extend_from_slice(packet);
         self.sequence += 1;
-        self.waiting
+        self.delayed
             .push(Reverse((due, self.sequence, device, slot)));
     }
 
-    /// Hands UDP between a node and a client to the judge of the wire; only of clients that have an address of
-    /// their own.
+    /// Copies a UDP datagram to the tap if it is between a node and a client with a dedicated
+    /// address.
     fn copy(&self, from: End, to: End, packet: &[u8]) {
         let Some(tap) = &self.tap else {
             return;
@@ -428,7 +426,7 @@ impl Router {
     }
 }
 
-/// Sender and receiver of a packet of our network.
+/// Returns the source and destination of an IPv4 packet within 10.79.0.0/24.
 fn ends(packet: &[u8]) -> Option<(End, End)> {
     let ours = |at: usize| {
         packet
@@ -462,11 +460,11 @@ fn now_ns() -> u64 {
     (now_ms() * 1e6) as u64
 }
 
-/// SplitMix64: small, and the same for the same seed.
+/// A seeded random generator (SplitMix64).
 pub(crate) struct Chance(pub(crate) u64);
 
 impl Chance {
-    /// The next number.
+    /// Returns the next random number.
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -475,27 +473,27 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// Below a limit, which is not 0.
+    /// Returns a number in `0..limit`. `limit` must not be 0.
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
         self.next() % limit
     }
 
-    /// From 0 up to 1.
+    /// Returns a uniform number in `0.0..1.0`.
     pub(crate) fn share(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// True with this probability.
+    /// Returns true with the given probability.
     pub(crate) fn hits(&mut self, probability: f64) -> bool {
         probability > 0.0 && self.share() < probability
     }
 
-    /// Around 0, from -1 to 1, near to a bell curve.
+    /// Returns a roughly normal number in `-1.0..1.0`.
     fn bell(&mut self) -> f64 {
         (self.share() + self.share() + self.share() + self.share() - 2.0) / 2.0
     }
 
-    /// One of several.
+    /// Returns a random element.
     pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.below(from.len() as u64) as usize]
     }
@@ -506,7 +504,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_of_our_network_have_two_ends() {
+    fn parses_addresses_only_within_the_emulated_subnet() {
         let mut packet = vec![0; 40];
         packet[0] = 0x45;
         packet[9] = 17;
@@ -523,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn chance_is_the_same_for_the_same_seed() {
+    fn rng_is_deterministic_for_a_seed() {
         let draw = |seed| {
             let mut chance = Chance(seed);
             (0..100).map(|_| chance.next()).collect::<Vec<_>>()

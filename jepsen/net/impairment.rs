@@ -1,37 +1,37 @@
-//! What may be wrong with a directed link, and how faults that overlap add up.
+//! Impairments of directed links, and how overlapping ones combine.
 
 use std::collections::BTreeMap;
 
 use super::End;
 
-/// What happens to packets of one direction of a link.
+/// The faults applied to one direction of a link.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub(crate) struct Impairment {
-    /// Nothing arrives.
+    /// Whether all packets are dropped.
     pub(crate) cut: bool,
-    /// Nanoseconds that each packet takes longer.
+    /// Delay added to each packet, in nanoseconds.
     pub(crate) delay_ns: u64,
-    /// Spread of that around its mean, in nanoseconds; about half of it is a standard deviation.
+    /// Maximum random deviation from the delay, in nanoseconds.
     pub(crate) jitter_ns: u64,
-    /// Share of packets that are lost, 0 to 1.
+    /// Probability that a packet is lost, from 0 to 1.
     pub(crate) loss: f64,
-    /// Share that arrives twice.
+    /// Probability that a packet is duplicated.
     pub(crate) duplicate: f64,
-    /// Share in which one bit is flipped.
+    /// Probability that one bit of a packet is flipped.
     pub(crate) corrupt: f64,
-    /// Share that overtakes all that wait.
+    /// Probability that a packet overtakes the queued ones.
     pub(crate) reorder: f64,
-    /// Bits per second; 0: not limited.
+    /// Rate limit in bits per second, or 0 for none.
     pub(crate) rate_bps: u64,
-    /// Bytes that may wait for the rate; what comes on top is dropped.
+    /// Size of the rate limiter's queue. Excess packets are dropped.
     pub(crate) queue_bytes: u64,
 }
 
-/// Where a rate's queue ends if the fault does not say: a home router's, so that delay grows first.
+/// Default queue size of a rate limit. As on a home router, delay grows before packets are dropped.
 const QUEUE_BYTES: u64 = 64 * 1024;
 
 impl Impairment {
-    /// Nothing passes.
+    /// Drops all packets.
     pub(crate) const CUT: Self = Self {
         cut: true,
         delay_ns: 0,
@@ -44,7 +44,7 @@ impl Impairment {
         queue_bytes: 0,
     };
 
-    /// Of two faults at one time: delays add up, of probabilities and rates the worse one counts.
+    /// Combines two impairments. Delays add up, and the worse probability or rate applies.
     fn and(self, other: Self) -> Self {
         let rate_bps = match (self.rate_bps, other.rate_bps) {
             (0, rate) | (rate, 0) => rate,
@@ -67,7 +67,7 @@ impl Impairment {
     }
 }
 
-/// Directed pairs: from, to.
+/// Directed links, as (source, destination).
 pub(crate) type Pairs = Vec<(End, End)>;
 
 /// Both directions between each of `some` and each of `others`.
@@ -81,7 +81,7 @@ pub(crate) fn between(some: &[End], others: &[End]) -> Pairs {
         .collect()
 }
 
-/// The faults in force, each with the pairs it concerns.
+/// The active impairments, each with its links.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Effects {
     next: u64,
@@ -89,24 +89,24 @@ pub(crate) struct Effects {
 }
 
 impl Effects {
-    /// Adds one; the number takes it away again.
+    /// Adds an impairment and returns its ID.
     pub(crate) fn add(&mut self, pairs: Pairs, impairment: Impairment) -> u64 {
         self.next += 1;
         self.effects.insert(self.next, (pairs, impairment));
         self.next
     }
 
-    /// Takes one away.
+    /// Removes an impairment by ID.
     pub(crate) fn remove(&mut self, number: u64) {
         self.effects.remove(&number);
     }
 
-    /// Whether none is in force.
+    /// Returns true if no impairment is active.
     pub(crate) fn is_empty(&self) -> bool {
         self.effects.is_empty()
     }
 
-    /// What all of them together do to each pair.
+    /// Returns the combined impairment of each link.
     pub(crate) fn links(&self) -> BTreeMap<(End, End), Impairment> {
         let mut links: BTreeMap<(End, End), Impairment> = BTreeMap::new();
         for (pairs, impairment) in self.effects.values() {
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlapping_faults_add_up_and_go_one_by_one() {
+    fn overlapping_impairments_combine_and_are_removed_independently() {
         let (a, b, c) = (End(1), End(2), End(3));
         let mut effects = Effects::default();
         let delay = Impairment {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_has_a_queue() {
+    fn combined_rate_limit_has_the_lower_rate_and_a_default_queue() {
         let rate = Impairment {
             rate_bps: 1000,
             ..Impairment::default()

@@ -1,5 +1,5 @@
-//! TUN devices in other namespaces, and what else a network emulator needs of the kernel. All `unsafe`
-//! of the network is here.
+//! System calls for the network emulator: TUN devices, namespaces, polling and scheduling. All of
+//! the emulator's `unsafe` code is here.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -14,18 +14,18 @@ use anyhow::{Context, Result, ensure};
 const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
 /// Name of the device in each namespace.
 const DEVICE: &str = "wan0";
-/// Packets that wait in a device; at less, a burst of a picture is lost before it is looked at.
+/// Queue length of a device, in packets. A shorter queue drops video bursts.
 const QUEUE: &str = "5000";
 
-/// A namespace's only way to the others.
+/// A TUN device, which is its namespace's only external interface.
 pub(crate) struct Tun(OwnedFd);
 
 impl Tun {
-    /// Makes the device in `namespace`, gives it `addresses` of 10.79.0.0/24 and the default route. Moves the
-    /// calling thread there and back.
+    /// Creates the device in `namespace`, with `addresses` and the default route. The calling
+    /// thread enters the namespace temporarily.
     ///
     /// # Errors
-    /// What the kernel refuses; without root it is the namespace.
+    /// Fails without root, or if the device cannot be set up.
     pub(crate) fn open(namespace: &str, addresses: &[Ipv4Addr]) -> Result<Self> {
         let own = File::open("/proc/thread-self/ns/net").context("the thread's own namespace")?;
         let other = File::open(format!("/run/netns/{namespace}"))
@@ -67,7 +67,7 @@ impl Tun {
         self.0.as_raw_fd()
     }
 
-    /// One packet, or none if there is none.
+    /// Reads one packet without blocking and returns its length.
     #[expect(unsafe_code, reason = "a non-blocking read of a raw descriptor")]
     pub(crate) fn read(&self, into: &mut [u8]) -> Option<usize> {
         // SAFETY: the buffer is valid for its length and the descriptor is open.
@@ -75,7 +75,7 @@ impl Tun {
         usize::try_from(count).ok().filter(|count| *count > 0)
     }
 
-    /// Hands a packet to the namespace; false if its queue is full.
+    /// Delivers a packet to the namespace. Returns false if the queue is full.
     #[expect(unsafe_code, reason = "a non-blocking write of a raw descriptor")]
     pub(crate) fn write(&self, packet: &[u8]) -> bool {
         // SAFETY: the buffer is valid for its length and the descriptor is open.
@@ -83,10 +83,10 @@ impl Tun {
     }
 }
 
-/// Does something in a namespace, on a thread of its own. Sockets made there stay there.
+/// Runs a closure on a new thread in `namespace`. Sockets that it creates stay in that namespace.
 ///
 /// # Errors
-/// If the namespace cannot be entered.
+/// Fails if the namespace cannot be entered.
 pub(crate) fn inside<T: Send + 'static>(
     namespace: &str,
     what: impl FnOnce() -> T + Send + 'static,
@@ -115,12 +115,12 @@ fn enter(namespace: &File) -> io::Result<()> {
 fn device() -> io::Result<OwnedFd> {
     let path = CString::new("/dev/net/tun")?;
     let flags = libc::O_RDWR | libc::O_NONBLOCK | libc::O_CLOEXEC;
-    // SAFETY: the path ends with a zero.
+    // SAFETY: the path is NUL-terminated.
     let fd = unsafe { libc::open(path.as_ptr(), flags) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the descriptor was just opened and belongs to nobody else.
+    // SAFETY: the descriptor was just opened and has no other owner.
     let owned = unsafe { OwnedFd::from_raw_fd(fd) };
     // SAFETY: all zeroes is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
@@ -135,7 +135,7 @@ fn device() -> io::Result<OwnedFd> {
     }
 }
 
-/// Waits until one of the devices has a packet or the time is over.
+/// Waits until a device is readable or the timeout expires.
 #[expect(
     unsafe_code,
     reason = "ppoll has no safe wrapper in the standard library"
@@ -157,7 +157,8 @@ pub(crate) fn wait(polled: &mut [libc::pollfd], nanoseconds: u64) {
     }
 }
 
-/// Lets the calling thread go before all others, and wakes it on the nanosecond. False if not allowed.
+/// Gives the calling thread real-time priority and minimal timer slack. Returns false if that is
+/// not permitted.
 #[expect(unsafe_code, reason = "scheduling has no safe wrapper")]
 pub(crate) fn go_first() -> bool {
     const PRIORITY: libc::c_int = 20;

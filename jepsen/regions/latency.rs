@@ -1,7 +1,7 @@
-//! Benchmark: what the nodes add to the network's delay between two regions, and what nine idle nodes cost.
+//! Benchmarks the latency that nodes add between two regions, and the CPU use of nine idle nodes.
 //!
-//! One publisher has a listener on each node of another region: at the gateway, and behind it. The time
-//! runs from the publisher's call to the listener's packet, so it includes both clients and the emulator.
+//! One publisher has a subscriber on each node of another region, including the gateway. Latency is
+//! measured end to end, so it includes both clients and the emulator.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use testkit::cluster::Cluster;
 use testkit::token;
 use tokio::time::sleep;
 
-use super::{HIT, NODES, ONE_WAY, Wan};
+use super::{TARGET_NODES, NODES, ONE_WAY, Wan};
 use crate::failover::judge::Spread;
 use crate::lab::{self, Names};
 use crate::{Verdict, say};
@@ -23,10 +23,10 @@ const PACKET_INTERVAL: Duration = Duration::from_millis(20);
 /// Options of the benchmark.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Seconds of each of the two measurements.
+    /// Duration of each of the two measurements, in seconds.
     #[arg(long, default_value_t = 20)]
     seconds: u32,
-    /// Number of the namespaces; given by the process that made them.
+    /// ID of the network namespaces, set by the parent process.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -47,7 +47,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
 
     let publisher = connect(&cluster, 1, "publisher").await?;
     let mut listeners = Vec::new();
-    for node in [1].into_iter().chain(HIT) {
+    for node in [1].into_iter().chain(TARGET_NODES) {
         listeners.push((
             node,
             connect(&cluster, node, &format!("listener-{node}")).await?,

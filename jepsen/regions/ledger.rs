@@ -1,4 +1,4 @@
-//! Rising numbers, written into a room's metadata through the region that fails.
+//! Counter workload: writes increasing numbers to a room's metadata through the failing region.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::api::{Answer, Api};
 use crate::clock::{Ms, now_ms};
 
 /// How long the writer runs before a fault.
-const LEAD: Duration = Duration::from_millis(1500);
+const WARM_UP: Duration = Duration::from_millis(1500);
 
 /// The running writer.
 pub(super) struct Ledger {
@@ -21,16 +21,16 @@ pub(super) struct Ledger {
     writer: JoinHandle<Acknowledged>,
 }
 
-/// The numbers that the API acknowledged, each with the time of the answer.
+/// The acknowledged counter values, each with its response time.
 pub(super) struct Acknowledged {
     room: String,
     writes: Vec<(u64, Ms)>,
 }
 
 impl Ledger {
-    /// Creates a room at the node with this URL, and returns when the writer has run for a moment.
+    /// Creates a room at `url`, starts the writer, and returns after the warm-up.
     pub(super) async fn start(url: &str, round: usize) -> Result<Self> {
-        let room = format!("ledger-{round}");
+        let room = format!("counter-{round}");
         block_in_place(|| call(url, "CreateRoom", &room, &json!({ "name": room })))?;
         let _alive = Arc::new(());
         let (api, alive) = (Api::new(url), Arc::downgrade(&_alive));
@@ -45,11 +45,11 @@ impl Ledger {
             }
             Acknowledged { room, writes }
         });
-        tokio::time::sleep(LEAD).await;
+        tokio::time::sleep(WARM_UP).await;
         Ok(Self { _alive, writer })
     }
 
-    /// The write under way is the last one.
+    /// Stops the writer after its current write.
     pub(super) fn stop_soon(self) -> JoinHandle<Acknowledged> {
         self.writer
     }

@@ -1,4 +1,4 @@
-//! What strangers can do without a token.
+//! Attacks that need no token.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -7,18 +7,18 @@ use anyhow::Result;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::{Count, Target, at_least, connect};
+use super::{Counter, Target, at_least, connect};
 
-/// Idle connections to the port that clients use, of each node.
+/// Number of idle connections to each node's client port.
 const IDLE_HTTP: u32 = 1_500;
-/// And to each of its other ports.
+/// Number of idle connections to each metrics, cluster and admin port.
 const IDLE_OTHER: u32 = 500;
-/// A connection that the server closed is opened again after this.
-const AGAIN: Duration = Duration::from_secs(4);
+/// Delay before reopening a connection that the server closed.
+const RECONNECT_DELAY: Duration = Duration::from_secs(4);
 
-/// Opens connections and says nothing.
+/// Opens many TCP connections and sends nothing on them.
 pub(super) async fn idle(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
-    let (opened, closed) = (Count::default(), Count::default());
+    let (opened, closed) = (Counter::default(), Counter::default());
     for node in nodes {
         let ports = [
             (node.http, IDLE_HTTP),
@@ -40,7 +40,7 @@ pub(super) async fn idle(nodes: &[Target], time: Duration) -> Result<Vec<String>
     ])
 }
 
-async fn hold(number: u32, port: SocketAddr, opened: Count, closed: Count) {
+async fn hold(number: u32, port: SocketAddr, opened: Counter, closed: Counter) {
     loop {
         if let Ok(mut stream) = connect(number, port).await {
             opened.add(1);
@@ -48,20 +48,20 @@ async fn hold(number: u32, port: SocketAddr, opened: Count, closed: Count) {
             while matches!(stream.read(&mut byte).await, Ok(1..)) {}
             closed.add(1);
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Calls of unknown methods, per node and tick.
 const CALLS_PER_TICK: u32 = 25;
 const TICK: Duration = Duration::from_millis(20);
-/// Between two reads of a node's metrics.
+/// Interval between scrapes of a node's metrics.
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Calls methods that do not exist, each with another name, and reads the metrics meanwhile.
+/// Calls unknown Twirp methods, each with a new name, while scraping the metrics.
 pub(super) async fn method_names(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
-    let (calls, scrapes) = (Count::default(), Count::default());
-    let (slowest, largest) = (Count::default(), Count::default());
+    let (calls, scrapes) = (Counter::default(), Counter::default());
+    let (slowest, largest) = (Counter::default(), Counter::default());
     for (number, node) in (0..).zip(nodes) {
         tokio::spawn(call_names(number, node.http, calls.clone()));
         let counts = (scrapes.clone(), slowest.clone(), largest.clone());
@@ -74,17 +74,17 @@ pub(super) async fn method_names(nodes: &[Target], time: Duration) -> Result<Vec
                     let took = begin.elapsed().as_millis();
                     counts
                         .1
-                        .note_greatest(u64::try_from(took).unwrap_or(u64::MAX));
-                    counts.2.note_greatest(bytes);
+                        .record_max(u64::try_from(took).unwrap_or(u64::MAX));
+                    counts.2.record_max(bytes);
                 }
                 tokio::time::sleep(SCRAPE_INTERVAL).await;
             }
         });
     }
     tokio::time::sleep(time).await;
-    let least = time.as_secs() * 500;
+    let minimum = time.as_secs() * 500;
     Ok(vec![
-        at_least(&calls, least, "unknown methods")?,
+        at_least(&calls, minimum, "unknown methods")?,
         at_least(&scrapes, 1, "reads of metrics")?,
         format!(
             "the largest {} kB, the slowest {} ms",
@@ -94,8 +94,8 @@ pub(super) async fn method_names(nodes: &[Target], time: Duration) -> Result<Vec
     ])
 }
 
-/// Calls without waiting for answers, which are read and thrown away.
-async fn call_names(source: u32, port: SocketAddr, calls: Count) {
+/// Pipelines calls of unknown methods and discards the responses.
+async fn call_names(source: u32, port: SocketAddr, calls: Counter) {
     for round in 0_u32.. {
         let Ok(stream) = connect(source, port).await else {
             tokio::time::sleep(TICK).await;
@@ -126,7 +126,7 @@ async fn call_names(source: u32, port: SocketAddr, calls: Count) {
     }
 }
 
-/// Reads a node's metrics as a monitor would; gives their length.
+/// Scrapes a node's metrics. Returns the response size in bytes.
 async fn scrape(port: SocketAddr) -> Result<u64> {
     let mut stream = TcpStream::connect(port).await?;
     stream
@@ -142,22 +142,22 @@ async fn scrape(port: SocketAddr) -> Result<u64> {
     }
 }
 
-/// Requests at a node at a time, of each kind.
-const SLOW: u32 = 25;
-/// Length of a body; the default limit of a request is a little above.
+/// Number of concurrent slow requests per node and kind.
+const SLOW_REQUESTS: u32 = 25;
+/// Size of a request body, just below the default request limit.
 const BODY_BYTES: usize = 9_900_000;
 
-/// Sends requests without a token: some with all but the end of a large body, some with slow
-/// headers, some with a slow body.
+/// Sends slow requests without a token. Each withholds the last byte of a large body, or trickles
+/// its headers or body.
 pub(super) async fn slow_bodies(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
-    let (requests, taken) = (Count::default(), Count::default());
+    let (requests, accepted) = (Counter::default(), Counter::default());
     for node in nodes {
-        for number in 0..SLOW {
+        for number in 0..SLOW_REQUESTS {
             for kind in [Slow::End, Slow::Headers, Slow::Body] {
-                let (port, requests, taken) = (node.http, requests.clone(), taken.clone());
+                let (port, requests, accepted) = (node.http, requests.clone(), accepted.clone());
                 tokio::spawn(async move {
                     loop {
-                        let _ = request_slowly(number, port, kind, &requests, &taken).await;
+                        let _ = request_slowly(number, port, kind, &requests, &accepted).await;
                         tokio::time::sleep(Duration::from_secs(1)).await;
                     }
                 });
@@ -165,10 +165,10 @@ pub(super) async fn slow_bodies(nodes: &[Target], time: Duration) -> Result<Vec<
         }
     }
     tokio::time::sleep(time).await;
-    let least = nodes.len() as u64 * u64::from(SLOW) * 3;
+    let minimum = nodes.len() as u64 * u64::from(SLOW_REQUESTS) * 3;
     Ok(vec![
-        at_least(&requests, least, "slow requests")?,
-        format!("{} MB of bodies taken", taken.get() / 1_000_000),
+        at_least(&requests, minimum, "slow requests")?,
+        format!("{} MB of bodies accepted", accepted.get() / 1_000_000),
     ])
 }
 
@@ -183,8 +183,8 @@ async fn request_slowly(
     number: u32,
     port: SocketAddr,
     kind: Slow,
-    requests: &Count,
-    taken: &Count,
+    requests: &Counter,
+    accepted: &Counter,
 ) -> Result<()> {
     let mut stream = connect(number, port).await?;
     requests.add(1);
@@ -202,20 +202,20 @@ async fn request_slowly(
         while left > 0 {
             let part = left.min(chunk.len());
             stream.write_all(&chunk[..part]).await?;
-            taken.add(part);
+            accepted.add(part);
             left -= part;
         }
-        // An answer or the end of the connection, whichever the server prefers.
+        // Wait until the server responds or closes the connection.
         let mut byte = [0];
         let _ = stream.read(&mut byte).await?;
         return Ok(());
     }
     let (mut read, mut write) = stream.into_split();
-    let mut answer = [0; 1024];
+    let mut response = [0; 1024];
     let mut tick = tokio::time::interval(Duration::from_millis(500));
     loop {
         tokio::select! {
-            _ = read.read(&mut answer) => return Ok(()),
+            _ = read.read(&mut response) => return Ok(()),
             _ = tick.tick() => write.write_all(b"a").await?,
         }
     }

@@ -1,5 +1,5 @@
-//! What a guest with a join token can do on the signal connection, spoken by hand so that it may be
-//! rude.
+//! Attacks on the signal connection with a valid join token. They use raw WebSocket frames to
+//! control reading and writing.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -14,26 +14,26 @@ use testkit::token;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::{Count, Target, at_least, connect};
+use super::{Counter, Target, at_least, connect};
 use crate::abuse::call::ROOM;
 
-/// Opens a signal connection; the first message has not been read then.
-pub(in crate::abuse) async fn knock(
+/// Opens a signal WebSocket without reading its first message.
+pub(in crate::abuse) async fn connect_signal(
     number: u32,
     port: SocketAddr,
     token: &str,
-    more: &str,
+    extra_query: &str,
 ) -> Result<TcpStream> {
     let mut stream = connect(number, port).await?;
     let request = format!(
-        "GET /rtc?access_token={token}&auto_subscribe=1&protocol=16&sdk=rust&version=1.0.0{more} HTTP/1.1\r\nHost: a\r\n\
+        "GET /rtc?access_token={token}&auto_subscribe=1&protocol=16&sdk=rust&version=1.0.0{extra_query} HTTP/1.1\r\nHost: a\r\n\
          Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
          Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await?;
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        let byte = stream.read_u8().await.context("no answer to a join")?;
+        let byte = stream.read_u8().await.context("no response to a join")?;
         head.push(byte);
     }
     let head = String::from_utf8_lossy(&head).into_owned();
@@ -42,7 +42,8 @@ pub(in crate::abuse) async fn knock(
     Ok(stream)
 }
 
-/// A client's WebSocket frame (RFC 6455 §5.2); with a mask of zeroes the payload stands as it is.
+/// Encodes a client WebSocket frame (RFC 6455 §5.2). The all-zero mask leaves the payload
+/// unchanged.
 fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0x80 | opcode];
     match payload.len() {
@@ -61,15 +62,15 @@ fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A signal request as a frame.
-pub(in crate::abuse) fn ask(message: Request) -> Vec<u8> {
+/// Encodes a signal request as a WebSocket frame.
+pub(in crate::abuse) fn request_frame(message: Request) -> Vec<u8> {
     let request = proto::SignalRequest {
         message: Some(message),
     };
     frame(2, &request.encode_to_vec())
 }
 
-/// Reads and throws away for some time, or until the server closes.
+/// Discards incoming bytes for `time`, or until the server closes the connection.
 pub(in crate::abuse) async fn drain(stream: &mut TcpStream, time: Duration) {
     let reading = async {
         let mut buffer = vec![0; 65_536];
@@ -78,32 +79,31 @@ pub(in crate::abuse) async fn drain(stream: &mut TcpStream, time: Duration) {
     let _ = tokio::time::timeout(time, reading).await;
 }
 
-/// Guests at each node that read nothing, of each kind.
-const DEAF: u32 = 4;
+/// Number of clients that never read, per node and request kind.
+const NON_READERS: u32 = 4;
 
-/// Asks for answers as fast as it can and reads none: WebSocket pings, signal pings, pages over
-/// HTTP.
+/// Floods the nodes with WebSocket pings, signal pings and HTTP requests, and reads no response.
 pub(super) async fn unread_replies(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
     let ping = frame(9, &[b'a'; 125]);
-    let signal_ping = ask(Request::PingReq(proto::Ping::default()));
+    let signal_ping = request_frame(Request::PingReq(proto::Ping::default()));
     let page = b"GET /demo/ HTTP/1.1\r\nHost: a\r\n\r\n".to_vec();
-    let asked = Count::default();
-    for (place, node) in (0..).zip(nodes) {
-        for number in 0..DEAF * 3 {
+    let sent = Counter::default();
+    for (index, node) in (0..).zip(nodes) {
+        for number in 0..NON_READERS * 3 {
             let kind = number % 3;
             let request = [&ping, &signal_ping, &page][kind as usize].repeat(200);
-            let (port, asked) = (node.http, asked.clone());
-            let identity = format!("deaf-{place}-{number}");
-            let token = token::join("deaf", &identity, &json!({}));
+            let (port, sent) = (node.http, sent.clone());
+            let identity = format!("non-reader-{index}-{number}");
+            let token = token::join("non-reader", &identity, &json!({}));
             tokio::spawn(async move {
                 loop {
                     let stream = match kind {
                         2 => connect(number, port).await,
-                        _ => knock(number, port, &token, "").await,
+                        _ => connect_signal(number, port, &token, "").await,
                     };
                     if let Ok(mut stream) = stream {
                         while stream.write_all(&request).await.is_ok() {
-                            asked.add(request.len());
+                            sent.add(request.len());
                         }
                     }
                     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -112,29 +112,29 @@ pub(super) async fn unread_replies(nodes: &[Target], time: Duration) -> Result<V
         }
     }
     tokio::time::sleep(time).await;
-    let bytes = at_least(&asked, 100_000, "bytes of requests, no answer read")?;
+    let bytes = at_least(&sent, 100_000, "bytes of requests, no response read")?;
     Ok(vec![bytes])
 }
 
-/// Joins a second, all at one node.
+/// Rate of joins, all at one node.
 const JOINS_PER_SECOND: u32 = 30;
-/// Guests that take turns.
+/// Number of identities that the joins rotate through.
 const JOINERS: u32 = 10;
-/// Sections of a large description, as of a client that has published and stopped many tracks.
+/// Number of media sections in a large offer, as after publishing and unpublishing many tracks.
 const SECTIONS: usize = 150;
 
-/// Joins again and again with a large offer.
+/// Joins repeatedly with a large SDP offer.
 pub(super) async fn large_joins(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
     let node = nodes.first().context("a node")?.http;
     let sdp = large_offer();
-    let told = format!("{} kB each", sdp.len() / 1000);
-    let offer = ask(Request::Offer(proto::SessionDescription {
+    let size = format!("{} kB each", sdp.len() / 1000);
+    let offer = request_frame(Request::Offer(proto::SessionDescription {
         r#type: "offer".to_owned(),
         sdp,
         id: 1,
         ..Default::default()
     }));
-    let (joins, refused) = (Count::default(), Count::default());
+    let (joins, refused) = (Counter::default(), Counter::default());
     let end = tokio::time::Instant::now() + time;
     let mut tick = tokio::time::interval(Duration::from_secs(1) / JOINS_PER_SECOND);
     for number in 0_u32.. {
@@ -145,7 +145,7 @@ pub(super) async fn large_joins(nodes: &[Target], time: Duration) -> Result<Vec<
         let identity = format!("large-{}", number % JOINERS);
         tokio::spawn(async move {
             let token = token::join(ROOM, &identity, &json!({}));
-            match knock(number % JOINERS, node, &token, "").await {
+            match connect_signal(number % JOINERS, node, &token, "").await {
                 Ok(mut stream) => {
                     if stream.write_all(&offer).await.is_ok() {
                         joins.add(1);
@@ -156,16 +156,16 @@ pub(super) async fn large_joins(nodes: &[Target], time: Duration) -> Result<Vec<
             }
         });
     }
-    let all = Count::default();
+    let all = Counter::default();
     all.add(usize::try_from(joins.get() + refused.get())?);
     Ok(vec![
         at_least(&all, time.as_secs() * 10, "joins with large offers")?,
-        told,
+        size,
         format!("{} refused", refused.get()),
     ])
 }
 
-/// An offer as Chromium writes it, with many video sections that receive nothing yet.
+/// Builds a Chromium-style offer with many `recvonly` video sections.
 fn large_offer() -> String {
     let mids: Vec<String> = (0..SECTIONS).map(|mid| mid.to_string()).collect();
     let mut sdp = format!(
@@ -174,7 +174,7 @@ fn large_offer() -> String {
         mids.join(" ")
     );
     let fingerprint = ["AB"; 32].join(":");
-    // VP8, VP9, H.264 and AV1 in several profiles, each with its retransmissions.
+    // VP8, VP9, H.264 and AV1 in several profiles, each with an RTX payload type.
     let types: Vec<u32> = (96..128).chain(35..55).collect();
     for mid in mids {
         let formats: Vec<String> = types.iter().map(u32::to_string).collect();
@@ -204,14 +204,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_have_the_length_that_they_say() {
+    fn websocket_frame_encodes_the_payload_length() {
         assert_eq!(frame(9, b"ab"), [0x89, 0x82, 0, 0, 0, 0, b'a', b'b']);
         assert_eq!(frame(2, &[0; 300])[..4], [0x82, 0xfe, 1, 44]);
         assert_eq!(frame(2, &[0; 70_000]).len(), 70_000 + 14);
     }
 
     #[test]
-    fn the_large_offer_is_large_and_within_the_limits_of_a_browser() {
+    fn large_offer_is_between_500_kb_and_1_mb() {
         let sdp = large_offer();
         assert!((500_000..1_000_000).contains(&sdp.len()), "{}", sdp.len());
         assert_eq!(sdp.matches("m=video").count(), SECTIONS);

@@ -1,4 +1,4 @@
-//! What a participant of the call can do to the others in it.
+//! Attacks by a participant that has joined the call.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use testkit::client::{Client, Options};
 use testkit::token;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Count, Target, at_least};
+use super::{Counter, Target, at_least};
 use crate::abuse::attacker_address;
 use crate::abuse::call::ROOM;
 
@@ -23,16 +23,15 @@ async fn join(number: u32, node: &Target, identity: &str) -> Result<Client> {
     Client::connect(options).await
 }
 
-/// Bytes that may wait in the sender's own connection.
-const WAITING_MAX: usize = 64 * 1024;
-/// Messages between two looks at them.
+/// Maximum number of bytes buffered in the sender's data channel.
+const BUFFERED_MAX: usize = 64 * 1024;
+/// Number of messages sent between checks of the buffered amount.
 const BURST: usize = 50;
-/// The slow reader sleeps for most of the time, with everything that it does.
+/// Time for which the slow reader blocks its runtime in each cycle.
 const ASLEEP: Duration = Duration::from_millis(400);
 const AWAKE: Duration = Duration::from_millis(20);
 
-/// Sends small reliable messages as fast as the connection takes them, while another participant
-/// reads slowly.
+/// Floods the room with small reliable messages while another participant reads slowly.
 pub(super) async fn fast_sender(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
     let [first, second, ..] = nodes else {
         anyhow::bail!("two nodes are needed");
@@ -50,7 +49,7 @@ pub(super) async fn fast_sender(nodes: &[Target], time: Duration) -> Result<Vec<
             }
         })
     });
-    let sent = Count::default();
+    let sent = Counter::default();
     let end = Instant::now() + time;
     let mut sessions = 0;
     while Instant::now() < end {
@@ -60,7 +59,7 @@ pub(super) async fn fast_sender(nodes: &[Target], time: Duration) -> Result<Vec<
         };
         sessions += 1;
         while Instant::now() < end && client.is_connected() {
-            if client.waiting_bytes().await > WAITING_MAX {
+            if client.waiting_bytes().await > BUFFERED_MAX {
                 sleep(Duration::from_millis(1)).await;
                 continue;
             }
@@ -78,11 +77,10 @@ pub(super) async fn fast_sender(nodes: &[Target], time: Duration) -> Result<Vec<
     ])
 }
 
-/// Changes of the participant, each as large as LiveKit allows, as fast as the connection takes
-/// them.
+/// Floods a node with participant updates, each as large as LiveKit allows.
 pub(super) async fn large_writes(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
     let node = nodes.first().context("a node")?;
-    let (changes, bytes) = (Count::default(), Count::default());
+    let (changes, bytes) = (Counter::default(), Counter::default());
     let end = Instant::now() + time;
     let mut sessions = 0;
     while Instant::now() < end {
@@ -93,11 +91,11 @@ pub(super) async fn large_writes(nodes: &[Target], time: Duration) -> Result<Vec
         sessions += 1;
         for number in 0_u32.. {
             let (change, size) = large_change(number);
-            let asked = timeout(
+            let request = timeout(
                 end.saturating_duration_since(Instant::now()),
                 client.ask(change),
             );
-            if !matches!(asked.await, Ok(Ok(()))) {
+            if !matches!(request.await, Ok(Ok(()))) {
                 break;
             }
             changes.add(1);
@@ -111,7 +109,7 @@ pub(super) async fn large_writes(nodes: &[Target], time: Duration) -> Result<Vec
     ])
 }
 
-/// A change that differs from all before it, and its size.
+/// Returns a unique large update and its size in bytes.
 fn large_change(number: u32) -> (Request, usize) {
     let text = |length: usize| format!("{number:08}").repeat(length / 8);
     match number % 3 {
@@ -147,13 +145,13 @@ fn large_change(number: u32) -> (Request, usize) {
     }
 }
 
-/// Bytes of the metadata of a participant that mutes and unmutes.
+/// Metadata size of the participant in the mute flood.
 const METADATA_BYTES: usize = 60_000;
 
-/// Mutes and unmutes a track as fast as the connection takes it, with large metadata.
+/// Mutes and unmutes a track as fast as possible, as a participant with large metadata.
 pub(super) async fn mute_flood(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
     let node = nodes.first().context("a node")?;
-    let changes = Count::default();
+    let changes = Counter::default();
     let end = Instant::now() + time;
     let mut sessions = 0;
     while Instant::now() < end {
@@ -162,7 +160,7 @@ pub(super) async fn mute_flood(nodes: &[Target], time: Duration) -> Result<Vec<S
             continue;
         };
         sessions += 1;
-        // A change of a track is sent with everything that others know of its participant.
+        // Each track update is broadcast with the full participant info, including the metadata.
         let update = proto::UpdateParticipantMetadata {
             metadata: "a".repeat(METADATA_BYTES),
             ..Default::default()
@@ -179,11 +177,11 @@ pub(super) async fn mute_flood(nodes: &[Target], time: Duration) -> Result<Vec<S
                 sid: info.sid.clone(),
                 muted: number.is_multiple_of(2),
             });
-            let asked = timeout(
+            let request = timeout(
                 end.saturating_duration_since(Instant::now()),
                 client.ask(change),
             );
-            if !matches!(asked.await, Ok(Ok(()))) {
+            if !matches!(request.await, Ok(Ok(()))) {
                 break;
             }
             changes.add(1);

@@ -1,11 +1,11 @@
-//! A made-up register with many clients, and each violation planted into its history.
+//! Tests the version checker on synthetic concurrent histories with injected violations.
 
 use super::*;
 
-/// Small and seeded: the tests need the same histories every time.
-struct Chance(u64);
+/// A seeded random generator (SplitMix64) for reproducible histories.
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -15,28 +15,28 @@ impl Chance {
     }
 }
 
-/// A sound history: each operation takes effect at one moment between its call and its return.
-fn sound(seed: u64, count: usize, clients: usize) -> Vec<Access> {
-    sound_with(seed, count, clients, 200)
+/// Generates a linearizable history: each operation takes effect between its call and its return.
+fn linearizable(seed: u64, count: usize, clients: usize) -> Vec<Access> {
+    linearizable_with(seed, count, clients, 200)
 }
 
-/// Of `one_in` writes one has an unknown outcome.
-fn sound_with(seed: u64, count: usize, clients: usize, one_in: u64) -> Vec<Access> {
-    let mut chance = Chance(seed);
+/// Generates a linearizable history in which one in `one_in` writes has an unknown outcome.
+fn linearizable_with(seed: u64, count: usize, clients: usize, one_in: u64) -> Vec<Access> {
+    let mut rng = Rng(seed);
     let mut free = vec![1_u64; clients];
     let mut effects = Vec::new();
     for number in 0..count {
-        let client = chance.below(clients as u64) as usize;
-        let call = free[client] + 1 + chance.below(100);
-        let lasts = 10 + chance.below(1000);
-        let effect = call + 1 + chance.below(lasts - 2);
-        let write = chance.below(2) == 0;
-        let unknown = write && chance.below(one_in) == 0;
-        // What has an unknown outcome may happen later, or never.
-        let effect = match (unknown, chance.below(2)) {
+        let client = rng.below(clients as u64) as usize;
+        let call = free[client] + 1 + rng.below(100);
+        let lasts = 10 + rng.below(1000);
+        let effect = call + 1 + rng.below(lasts - 2);
+        let write = rng.below(2) == 0;
+        let unknown = write && rng.below(one_in) == 0;
+        // A write of unknown outcome may take effect late or never.
+        let effect = match (unknown, rng.below(2)) {
             (false, _) => Some(effect),
             (true, 0) => None,
-            (true, _) => Some(effect + chance.below(5000)),
+            (true, _) => Some(effect + rng.below(5000)),
         };
         let ret = if unknown { u64::MAX } else { call + lasts };
         free[client] = call + lasts;
@@ -78,25 +78,25 @@ fn sound_with(seed: u64, count: usize, clients: usize, one_in: u64) -> Vec<Acces
 }
 
 #[test]
-fn a_sound_history_is_sound() {
+fn accepts_linearizable_histories() {
     for seed in 0..20 {
-        let history = sound(seed, 2000, 20);
+        let history = linearizable(seed, 2000, 20);
         assert!(history.iter().any(Access::is_unknown));
         assert_eq!(check(&history, Versions::Dense), Vec::<String>::new());
         assert_eq!(check(&history, Versions::Sparse), Vec::<String>::new());
     }
 }
 
-/// Two hundred thousand operations are what a long run has; a test build has to be done in seconds.
+/// A long run has 200,000 operations. Even a debug build must check them in seconds.
 #[test]
-fn many_operations_take_little_time() {
-    let history = sound(7, 200_000, 100);
+fn checks_200_000_operations_within_ten_seconds() {
+    let history = linearizable(7, 200_000, 100);
     let begun = std::time::Instant::now();
     assert!(check(&history, Versions::Dense).is_empty());
     assert!(begun.elapsed() < std::time::Duration::from_secs(10));
 }
 
-/// The index of a read or write in the last tenth with a version.
+/// Returns the index of a versioned read or write in the last tenth of the history.
 fn late(history: &[Access], write: bool) -> usize {
     let from = history.len() * 9 / 10;
     from + history[from..]
@@ -105,7 +105,7 @@ fn late(history: &[Access], write: bool) -> usize {
         .expect("there are many")
 }
 
-fn finds(history: &[Access], what: &str) {
+fn assert_detects(history: &[Access], what: &str) {
     for versions in [Versions::Dense, Versions::Sparse] {
         let found = check(history, versions);
         assert!(
@@ -116,50 +116,50 @@ fn finds(history: &[Access], what: &str) {
 }
 
 #[test]
-fn a_stale_read_is_found() {
-    let mut history = sound(1, 2000, 10);
+fn detects_a_stale_read() {
+    let mut history = linearizable(1, 2000, 10);
     let old = history[history.len() / 2].clone();
     let at = late(&history, false);
     let (version, value) = (old.version.expect("known"), old.value);
     history[at].version = Some(version);
     history[at].value = value;
-    finds(&history, "a stale read");
+    assert_detects(&history, "a stale read");
 }
 
 #[test]
-fn a_lost_update_is_found() {
-    let mut history = sound(2, 2000, 10);
-    // As if a node had forgotten the last entries of its log: versions are given out again.
+fn detects_a_lost_update() {
+    let mut history = linearizable(2, 2000, 10);
+    // Reuse versions, as if a node had lost the tail of its log.
     let from = late(&history, true);
     for access in &mut history[from..] {
         access.version = access.version.map(|version| version - 40);
     }
-    finds(&history, "is lost");
+    assert_detects(&history, "is lost");
 }
 
 #[test]
-fn one_version_for_two_writes_is_found() {
-    let mut history = sound(3, 2000, 10);
+fn detects_two_writes_with_one_version() {
+    let mut history = linearizable(3, 2000, 10);
     let one = late(&history, true);
     let other = history
         .iter()
         .position(|access| access.write && access.version.is_some_and(|version| version > 5))
         .expect("there are many");
     history[one].version = history[other].version;
-    finds(&history, "two writes");
+    assert_detects(&history, "two writes");
 }
 
 #[test]
-fn a_value_that_nobody_wrote_is_found() {
-    let mut history = sound(4, 2000, 10);
+fn detects_a_read_of_a_value_never_written() {
+    let mut history = linearizable(4, 2000, 10);
     let at = late(&history, false);
     history[at].value = "phantom".to_owned();
-    finds(&history, "nobody wrote that");
+    assert_detects(&history, "value was never written");
 }
 
 #[test]
-fn a_value_of_another_version_is_found() {
-    let mut history = sound(5, 2000, 10);
+fn detects_a_read_whose_value_does_not_match_its_version() {
+    let mut history = linearizable(5, 2000, 10);
     let at = late(&history, false);
     let old = history[at - 900..at]
         .iter()
@@ -168,12 +168,12 @@ fn a_value_of_another_version_is_found() {
         .value
         .clone();
     history[at].value = old;
-    finds(&history, "is the write of");
+    assert_detects(&history, "is the write of");
 }
 
 #[test]
-fn a_vanished_write_is_found() {
-    let mut history = sound_with(6, 2000, 10, u64::MAX);
+fn detects_a_version_without_a_write() {
+    let mut history = linearizable_with(6, 2000, 10, u64::MAX);
     assert!(history.iter().all(|access| !access.is_unknown()));
     let read = |value: &str| {
         let mut reads = history.iter().filter(|access| !access.write);
@@ -185,12 +185,12 @@ fn a_vanished_write_is_found() {
         .expect("most values are written over before they are read");
     history.remove(at);
     let found = check(&history, Versions::Dense);
-    assert!(found[0].contains("no write that is known"), "{found:?}");
+    assert!(found[0].contains("no known write"), "{found:?}");
     assert!(check(&history, Versions::Sparse).is_empty());
 }
 
 #[test]
-fn a_write_that_was_applied_twice_is_found() {
+fn detects_a_write_applied_twice() {
     let access = |write, value: &str, call, version: Option<u64>| Access {
         write,
         value: value.to_owned(),
@@ -218,8 +218,8 @@ fn a_write_that_was_applied_twice_is_found() {
 }
 
 #[test]
-fn what_is_seen_before_its_write_is_found() {
-    let mut history = sound(8, 2000, 10);
+fn detects_a_read_that_precedes_its_write() {
+    let mut history = linearizable(8, 2000, 10);
     let at = late(&history, true);
     let (version, value) = (history[at].version, history[at].value.clone());
     let early = history.len() / 3;
@@ -230,5 +230,5 @@ fn what_is_seen_before_its_write_is_found() {
         + early;
     history[read].version = version;
     history[read].value = value;
-    finds(&history, "was seen before");
+    assert_detects(&history, "was seen before");
 }

@@ -1,4 +1,4 @@
-//! The judge on planted observations: each thing it is to see, it sees.
+//! Tests the failover checker on synthetic observations.
 
 use super::super::agents::{Event, Numbered};
 use super::*;
@@ -60,20 +60,20 @@ fn silence(client: &mut Client, media: Media, sender: &str, from: Ms, to: Ms) {
 }
 
 #[test]
-fn nothing_is_found_where_nothing_happened() {
-    let judged = judge(&window(Touched::Node(1)), &pair());
-    assert_eq!(judged.counts, Counts::default());
-    assert!(judged.gaps.iter().all(|gap| gap.ms < 1.0 && !gap.open));
-    assert!(judged.counts.violated().is_empty());
+fn undisturbed_call_has_no_violations() {
+    let analysis = judge(&window(Touched::Node(1)), &pair());
+    assert_eq!(analysis.counts, Counts::default());
+    assert!(analysis.gaps.iter().all(|gap| gap.ms < 1.0 && !gap.open));
+    assert!(analysis.counts.violated().is_empty());
 }
 
 #[test]
-fn a_silence_is_measured_where_it_is() {
+fn gap_is_attributed_to_its_path_and_media_kind() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4300.0);
-    let judged = judge(&window(Touched::Node(1)), &clients);
+    let analysis = judge(&window(Touched::Node(1)), &clients);
     let gap = |path, media| {
-        judged
+        analysis
             .gaps
             .iter()
             .find(|gap| gap.path == path && gap.media == media)
@@ -85,20 +85,20 @@ fn a_silence_is_measured_where_it_is() {
 }
 
 #[test]
-fn a_silence_before_the_fault_does_not_count() {
+fn gap_before_the_fault_is_ignored() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 2000.0, 3900.0);
-    let judged = judge(&window(Touched::Node(1)), &clients);
-    assert!(judged.gaps.iter().all(|gap| gap.ms < 1.0));
+    let analysis = judge(&window(Touched::Node(1)), &clients);
+    assert!(analysis.gaps.iter().all(|gap| gap.ms < 1.0));
 }
 
 #[test]
-fn a_stream_that_does_not_come_back_is_a_lost_track() {
+fn stream_that_never_recovers_counts_as_a_lost_track() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Video, "a", 4000.0, 11_000.0);
-    let judged = judge(&window(Touched::Node(1)), &clients);
-    assert_eq!(judged.counts.tracks_lost, 1);
-    assert!(judged.gaps.iter().any(|gap| gap.open && gap.ms > 5000.0));
+    let analysis = judge(&window(Touched::Node(1)), &clients);
+    assert_eq!(analysis.counts.tracks_lost, 1);
+    assert!(analysis.gaps.iter().any(|gap| gap.open && gap.ms > 5000.0));
     clients[1].seen.stamps.clear();
     assert_eq!(
         judge(&window(Touched::Node(1)), &clients)
@@ -109,16 +109,16 @@ fn a_stream_that_does_not_come_back_is_a_lost_track() {
 }
 
 #[test]
-fn a_stream_that_nobody_subscribed_to_is_not_missed() {
+fn unsubscribed_stream_does_not_count_as_lost() {
     let mut clients = pair();
     clients[1].seen.stamps.clear();
     clients[1].hears = Some(Vec::new());
-    let judged = judge(&window(Touched::Node(1)), &clients);
-    assert_eq!((judged.counts.tracks_lost, judged.gaps.len()), (0, 2));
+    let analysis = judge(&window(Touched::Node(1)), &clients);
+    assert_eq!((analysis.counts.tracks_lost, analysis.gaps.len()), (0, 2));
 }
 
 #[test]
-fn events_that_should_not_be_are_counted_after_the_fault_only() {
+fn unexpected_sdk_events_count_only_after_the_fault() {
     let mut clients = pair();
     for (at, name) in [
         (3000.0, "participant_disconnected"),
@@ -145,7 +145,7 @@ fn events_that_should_not_be_are_counted_after_the_fault_only() {
 }
 
 #[test]
-fn messages_lost_and_twice_are_counted() {
+fn lost_and_duplicate_messages_are_counted() {
     let mut clients = pair();
     let received = clients[1].seen.received.get_mut("a").expect("planted");
     let twice = received[100];
@@ -171,16 +171,16 @@ fn full_reconnects_and_missing_participants_are_counted() {
         knock(4300.0, Ask::Other),
     ];
     window.listed.pop();
-    let judged = judge(&window, &pair());
-    let counts = judged.counts;
+    let analysis = judge(&window, &pair());
+    let counts = analysis.counts;
     assert_eq!((counts.full_reconnects, counts.participants_lost), (1, 1));
-    let back = &judged.returns[0];
-    assert_eq!((back.resumes, back.joins, back.knocked_at), (1, 1, Some(2)));
-    assert!(back.knocked_ms.is_some_and(|ms| (ms - 100.0).abs() < 1e-6));
+    let reconnection = &analysis.returns[0];
+    assert_eq!((reconnection.resumes, reconnection.joins, reconnection.knocked_at), (1, 1, Some(2)));
+    assert!(reconnection.knocked_ms.is_some_and(|ms| (ms - 100.0).abs() < 1e-6));
 }
 
 #[test]
-fn the_way_back_is_timed_for_the_clients_of_the_hit_node() {
+fn reconnect_time_is_measured_for_clients_of_the_target_node() {
     let mut clients = pair();
     clients[0].seen.events.push(Event {
         at: 4350.0,
@@ -189,20 +189,20 @@ fn the_way_back_is_timed_for_the_clients_of_the_hit_node() {
         text: None,
         sid: None,
     });
-    let judged = judge(&window(Touched::Node(1)), &clients);
-    assert_eq!(judged.returns.len(), 1);
-    assert_eq!(judged.returns[0].reconnected_ms, Some(350.0));
+    let analysis = judge(&window(Touched::Node(1)), &clients);
+    assert_eq!(analysis.returns.len(), 1);
+    assert_eq!(analysis.returns[0].reconnected_ms, Some(350.0));
 }
 
 #[test]
-fn a_cut_link_touches_what_passes_it() {
+fn cut_link_affects_only_streams_that_cross_it() {
     let of = |from, to| Path::of(Touched::Link(1, 2), from, to);
     assert_eq!((of(1, 2), of(2, 1)), (Path::AcrossLink, Path::AcrossLink));
     assert_eq!((of(1, 3), of(1, 1)), (Path::Untouched, Path::Untouched));
 }
 
 #[test]
-fn percentiles_are_by_nearest_rank() {
+fn percentiles_use_nearest_rank() {
     let spread = Spread::of((1..=200).map(f64::from));
     let expected = Spread {
         n: 200,
@@ -215,14 +215,14 @@ fn percentiles_are_by_nearest_rank() {
 }
 
 #[test]
-fn a_stream_that_waits_for_a_cut_link_to_heal_is_held_up() {
+fn stream_stalled_until_the_link_heals_is_a_violation() {
     let touched = Touched::Link(1, 2);
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4400.0);
-    let judged = judge(&window(touched), &clients);
-    assert_eq!(judged.counts.streams_held_up, 0, "it went round");
+    let analysis = judge(&window(touched), &clients);
+    assert_eq!(analysis.counts.streams_held_up, 0, "the stream took a detour");
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 8100.0);
-    let judged = judge(&window(touched), &clients);
-    assert_eq!(judged.counts.streams_held_up, 1);
-    assert_eq!(judged.counts.violated(), ["1 streams held up"]);
+    let analysis = judge(&window(touched), &clients);
+    assert_eq!(analysis.counts.streams_held_up, 1);
+    assert_eq!(analysis.counts.violated(), ["1 streams stalled"]);
 }

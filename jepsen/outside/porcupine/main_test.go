@@ -45,6 +45,6 @@ func TestUnknownWriteMayOrMayNotHappen(t *testing.T) {
 
 func TestStaleReadIsFound(t *testing.T) {
 	if judge(t, "z") || judge(t, "") {
-		t.Fatal("nobody wrote that, or it was overwritten")
+		t.Fatal("value was never written, or it was overwritten")
 	}
 }
