@@ -130,7 +130,7 @@ async fn run_round(cluster: &mut Cluster, round: u32, history: &History) -> Resu
     }
 
     let survivor = (1..=3).find(|id| *id != leader).context("two survive")?;
-    let found = Survey::ask(&cluster.node(survivor).url, &room)?;
+    let found = Survey::read(&cluster.node(survivor).url, &room)?;
     let operations = history.operations();
     let [joins, publishes, writes] =
         ["join", "publish", "write"].map(|f| checker::acknowledged(&operations, f));

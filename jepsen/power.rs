@@ -178,7 +178,7 @@ async fn round(
     let clients = writers.end().await?;
     stage.wait_until_whole()?;
     let url = stage.cluster.node(hit[0]).url.clone();
-    let survey = tokio::task::block_in_place(|| Survey::ask(&url, &room))?;
+    let survey = tokio::task::block_in_place(|| Survey::read(&url, &room))?;
     let after = present(stage, hit[0])?;
     let operations = history.operations();
     let mut violations = survey.check(&operations);

@@ -1,4 +1,4 @@
-//! What a run was worth: told in the terminal, as Markdown, as one HTML page, and as JSON.
+//! Reports a run's results in the terminal and as Markdown, HTML and JSON.
 
 pub(crate) mod html;
 pub(crate) mod markdown;
@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use crate::run::conduct::Outcome;
 use crate::say;
 
-/// Writes all forms of it into a folder.
+/// Writes the JSON, HTML and Markdown reports to `folder`.
 pub(crate) fn write(folder: &Path, outcome: &Outcome) -> Result<()> {
     let write = |name: &str, bytes: &[u8]| {
         let path = folder.join(name);
@@ -22,18 +22,18 @@ pub(crate) fn write(folder: &Path, outcome: &Outcome) -> Result<()> {
     write("report.md", markdown::of(outcome).as_bytes())
 }
 
-/// Tells it.
+/// Prints the run's summary.
 pub(crate) fn print(outcome: &Outcome, folder: &Path) {
     say("");
     say(&table::text(&table::rows(&[outcome])));
     for opinion in &outcome.opinions {
-        let judged = match (opinion.count, opinion.undecided.len()) {
+        let status = match (opinion.count, opinion.undecided.len()) {
             (0, 0) => "holds".to_owned(),
             (0, undecided) => format!("UNDECIDED ({undecided})"),
             (count, _) => format!("VIOLATED ({count})"),
         };
         say(&format!(
-            "{:22} {judged:14} {}",
+            "{:22} {status:14} {}",
             opinion.judge, opinion.looked_at
         ));
     }

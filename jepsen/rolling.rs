@@ -1,9 +1,9 @@
-//! Plan: one node after the other is stopped and started with another version of the program, under
-//! people on three SDKs. Then the cluster gets a second region.
+//! `chaos rolling-upgrade`: restarts each node with another version during a call on three SDKs,
+//! then adds a second region.
 //!
-//! Promise: a call survives an upgrade of the whole cluster, and the way back: nobody leaves, nothing is
-//! lost, nobody joins anew. At each step all nodes, whichever version they run, have the same state.
-//! Judged as [`crate::failover`] judges; runs in the namespaces of a [`crate::lab::Lab`].
+//! The call must survive upgrade and rollback without a departure, a lost message or a full
+//! reconnect. After each step, all nodes must have the same state. Uses the checks of
+//! [`crate::failover`] and the namespaces of a [`crate::lab::Lab`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,43 +24,44 @@ use crate::lab::{self, NODES, Names, SWITCH_ADDRESS};
 use crate::wire::capture::Capture;
 use crate::{Verdict, say};
 
-/// Options of the plan.
+/// Options of `chaos rolling-upgrade`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Program of the version before, with which the nodes begin; without it they restart with the same.
+    /// Binary of the previous version, which the nodes start with. Defaults to the current binary.
     #[arg(long)]
     old: Option<PathBuf>,
-    /// Before that, upgrade all but the last node and go back.
+    /// Before the full upgrade, upgrade all but the last node and roll back.
     #[arg(long)]
     back: bool,
-    /// Clients on the Python SDK; spread over the nodes, like those of the other kinds.
+    /// Number of clients on the Python SDK. Clients of each SDK are spread over the nodes.
     #[arg(long, default_value_t = 4)]
     python: usize,
-    /// Clients on rtc-node.
+    /// Number of clients on rtc-node.
     #[arg(long, default_value_t = 4)]
     node: usize,
-    /// Clients in Chromium.
+    /// Number of clients in Chromium.
     #[arg(long, default_value_t = 2)]
     chromium: usize,
-    /// To how many others each client subscribes, 0: to all; decoding is what fills a small machine.
+    /// Number of publishers that each client subscribes to, or 0 for all. Decoding can saturate a
+    /// small machine.
     #[arg(long, default_value_t = 2)]
     hears: usize,
-    /// Milliseconds between two messages of a client to all others.
+    /// Interval between a client's broadcast messages, in milliseconds.
     #[arg(long, default_value_t = 1000)]
     pause: u64,
-    /// Seconds without a change at the start, that show what the machine does by itself.
+    /// Duration of the baseline before the first restart, in seconds.
     #[arg(long, default_value_t = 5.0)]
     quiet: f64,
     /// Report violations, but do not fail.
     #[arg(long)]
     report_only: bool,
-    /// Where the report goes as JSON.
+    /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/rolling-upgrade.json")]
     json: PathBuf,
-    /// Do not capture packets, and so prove nothing from the wire.
+    /// Skip the packet capture and its checks.
     #[arg(long)]
     no_capture: bool,
-    /// Number of the namespaces; given by the process that made them.
+    /// ID of the network namespaces, set by the parent process.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -77,7 +78,7 @@ impl Options {
     }
 }
 
-/// Runs the plan: makes namespaces and starts itself in them, or does the steps.
+/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the upgrade.
 pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
     let Some(lab) = options.lab else {
         return lab::play_in(options.cast().clients()).await;
@@ -104,7 +105,7 @@ async fn play(
     new: &Path,
     out: Option<&Path>,
 ) -> Result<Report> {
-    // Sessions begin within the capture, so that their keys are known from the first packet.
+    // Capture before the sessions start, so that the checker sees every DTLS handshake.
     let capture = |name: &str, stage: &Stage| {
         let file = stage.folder.path().join(format!("{name}.pcap"));
         let wanted = !options.no_capture;
@@ -112,21 +113,22 @@ async fn play(
             .then(|| Capture::start(stage.names, &file))
             .transpose()
     };
-    let forth = if options.old.is_some() {
+    let forward = if options.old.is_some() {
         "upgrade"
     } else {
         "restart"
     };
     let all: Vec<u64> = (1..=NODES).collect();
-    let mut ways = vec![(forth, new, all.clone())];
+    let mut phases = vec![(forward, new, all.clone())];
     if options.back {
-        // When the last node is upgraded, the log may hold what the version before cannot read.
+        // Once the last node is upgraded, the log may hold entries that the previous version cannot
+        // read.
         let some: Vec<u64> = (1..NODES).collect();
         let back = some.iter().rev().copied().collect();
-        ways = vec![
-            ("part of an upgrade", new, some),
-            ("way back", old, back),
-            (forth, new, all),
+        phases = vec![
+            ("partial upgrade", new, some),
+            ("rollback", old, back),
+            (forward, new, all),
         ];
     }
     let mut running = capture("0", stage)?;
@@ -135,7 +137,7 @@ async fn play(
     let quiet = stage.quiet(options.quiet).await?;
     report::print_quiet(&quiet);
     let mut report = Report::new(quiet);
-    for (index, (name, program, nodes)) in ways.into_iter().enumerate() {
+    for (index, (name, program, nodes)) in phases.into_iter().enumerate() {
         if index > 0 {
             running = capture(&index.to_string(), stage)?;
             stage.everybody_anew().await?;
@@ -159,7 +161,7 @@ async fn play(
     Ok(report)
 }
 
-/// Adds a region of one node beside the call. A hidden listener there must get every track.
+/// Adds a one-node region during the call. A hidden subscriber there must receive every track.
 async fn add_region(stage: &mut Stage) -> Result<Round> {
     let leader = stage.leader()?;
     let at = now_ms();
@@ -195,10 +197,10 @@ async fn add_region(stage: &mut Stage) -> Result<Round> {
     })
 }
 
-/// Stops a node as an operator does and starts it with `program`, from a whole cluster to a whole one.
+/// Gracefully restarts a node with `program` and waits until the cluster has converged.
 async fn replace(stage: &mut Stage, number: u32, id: u64, program: &Path) -> Result<Round> {
     stage.wait_until_live(LIVE_MAX).await?;
-    stage.see_homes()?;
+    stage.refresh_homes()?;
     let leader = stage.leader()?;
     tokio::time::sleep(Duration::from_millis(BEFORE as u64)).await;
     stage.record_from(now_ms() - BEFORE);
@@ -209,18 +211,18 @@ async fn replace(stage: &mut Stage, number: u32, id: u64, program: &Path) -> Res
     stage.cluster.node(id).set_binary(program);
     stage.cluster.node(id).start()?;
     tokio::task::block_in_place(|| stage.cluster.wait_until_answers(id))?;
-    let answers = now_ms();
+    let responsive = now_ms();
     stage
         .wait_until_whole()
         .with_context(|| format!("node {id} runs {} now", program.display()))?;
-    let whole = now_ms();
-    let judgement = stage.observe(Touched::Node(id), at, whole).await;
+    let converged = now_ms();
+    let judgement = stage.observe(Touched::Node(id), at, converged).await;
     let seconds = |from: Ms, to: Ms| (to - from) / 1e3;
     say(&format!(
-        "node {id} with {people} people: stopped after {:.1} s, answers {:.1} s later, whole {:.1} s after that; {}",
+        "node {id} with {people} participants: stopped after {:.1} s, responds {:.1} s later, converged {:.1} s after that; {}",
         seconds(at, stopped),
-        seconds(stopped, answers),
-        seconds(answers, whole),
+        seconds(stopped, responsive),
+        seconds(responsive, converged),
         stage.versions()?
     ));
     Ok(Round {
@@ -237,8 +239,8 @@ async fn replace(stage: &mut Stage, number: u32, id: u64, program: &Path) -> Res
 }
 
 impl Stage {
-    /// Takes everybody's home for where it should be.
-    fn see_homes(&mut self) -> Result<()> {
+    /// Updates `homes` to the nodes that currently serve the clients.
+    fn refresh_homes(&mut self) -> Result<()> {
         for (identity, home) in self.served()? {
             if let Some(agent) = self.agents.iter().find(|agent| agent.identity == identity) {
                 self.homes[agent.index] = home;
@@ -247,7 +249,7 @@ impl Stage {
         Ok(())
     }
 
-    /// What each node registered.
+    /// Formats the version that each node has registered.
     fn versions(&self) -> Result<String> {
         let listed = tokio::task::block_in_place(|| self.cluster.admin(&["nodes"]))?;
         let nodes = listed["nodes"].as_array().context("nodes are listed")?;
@@ -255,7 +257,7 @@ impl Stage {
             format!(
                 "node {} runs {}",
                 node["id"],
-                node["version"].as_str().unwrap_or("nothing known")
+                node["version"].as_str().unwrap_or("an unknown version")
             )
         });
         Ok(versions.collect::<Vec<_>>().join(", "))

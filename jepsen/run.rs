@@ -1,9 +1,9 @@
-//! A run: a seed becomes a plan, the plan is carried out on a real cluster under load, and what clients saw
-//! is judged.
+//! `chaos run`: generates a fault plan from a seed, executes it on a cluster under load, and checks
+//! the history.
 //!
-//! doctor, setup, baseline; part by part: faults in which only nothing wrong may happen, then heal, proof that nothing is
-//! left of them, and recovery within a bound; at the end every judge, and a report. Exit codes are those of the
-//! program: 1 for a violation, 2 for a run that proves nothing.
+//! After setup and a baseline, each part of the plan injects faults, heals them and waits for
+//! recovery. Then all checkers run and a report is written. The exit code is 1 for a violation and
+//! 2 for an inconclusive run.
 
 pub(crate) mod broken;
 pub(crate) mod conduct;
@@ -27,38 +27,39 @@ use plan::Plan;
 /// Options of `chaos run`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// What to draw the plan from.
+    /// Seed of the plan generator.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Nodes of the cluster.
+    /// Number of nodes.
     #[arg(long, default_value_t = 3)]
     nodes: u64,
-    /// Parts of the plan: some faults, then recovery.
+    /// Number of parts in the plan. Each part injects faults and waits for recovery.
     #[arg(long, default_value_t = 8)]
     parts: u32,
-    /// Only these faults, each alone and `parts` times; without it, overlapping ones of all kinds.
+    /// Inject only these faults, one at a time and `parts` times each. By default, faults of all
+    /// kinds overlap.
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Class>,
-    /// A saved plan instead.
+    /// Run a saved plan instead of generating one.
     #[arg(long)]
     plan: Option<PathBuf>,
     #[command(flatten)]
     common: Common,
 }
 
-/// What all runs share.
+/// Options shared by the commands that run plans.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Common {
-    /// Where plans, histories and reports go.
+    /// Output folder for plans, histories and reports.
     #[arg(long, default_value = "artifacts/chaos")]
     reports: PathBuf,
-    /// Media packets a second of each probe.
+    /// Media packets per second for each probe.
     #[arg(long, default_value_t = 200)]
     probe_hz: u32,
-    /// Reliable messages a second of each probe.
+    /// Reliable messages per second for each probe.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     message_hz: u32,
-    /// Number of the namespaces; given by the process that made them.
+    /// ID of the network namespaces, set by the parent process.
     #[arg(long, hide = true)]
     lab: Option<u32>,
 }
@@ -66,7 +67,7 @@ pub(crate) struct Common {
 /// Options of `chaos smoke`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Smoke {
-    /// What to draw the plan from.
+    /// Seed of the plan generator.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// How often each fault is injected.
@@ -95,14 +96,14 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     play(plan, options.common).await
 }
 
-/// The run that `make test` has: kills, pauses and partitions.
+/// Runs the smoke test plan: kills, pauses and partitions.
 pub(crate) async fn smoke(options: Smoke) -> Result<Verdict> {
     let classes = [Class::Kill, Class::Pause, Class::Halves];
     let plan = Plan::alone("smoke", options.seed, 3, &classes, options.times);
     play(plan, options.common).await
 }
 
-/// Makes the namespaces and starts this program in them again, or carries the plan out.
+/// Creates the namespaces and re-executes in them. Inside the namespaces, runs the plan.
 async fn play(plan: Plan, common: Common) -> Result<Verdict> {
     let Some(lab) = common.lab else {
         outside::build()?;
@@ -115,7 +116,7 @@ async fn play(plan: Plan, common: Common) -> Result<Verdict> {
     })
 }
 
-/// Carries a plan out and writes its report.
+/// Executes a plan and writes its report.
 fn carry_out(
     plan: Plan,
     names: Names,

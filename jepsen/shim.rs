@@ -1,8 +1,7 @@
-//! The library that is loaded into nodes so that their wall clock and their disk can be wrong, and the
-//! pages by which that is said while they run.
+//! Builds and controls the `LD_PRELOAD` shim that injects clock and disk faults into nodes.
 //!
-//! `shim/shim.c` is compiled once a run with the machine's C compiler. Each node has a page of its own,
-//! which outlives its process: a node that is restarted during a fault starts with it.
+//! `shim/shim.c` is compiled once per run. Each node maps its own control page from a file, so a
+//! fault persists across a restart.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -11,41 +10,41 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// What can be wrong; the numbers are places in the page, in the order of `shim.c`.
+/// A field of the control page. The values are indices and must match `shim.c`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Field {
-    /// Nanoseconds that the wall clock is ahead.
+    /// Offset of the wall clock, in nanoseconds.
     WallOffsetNs = 0,
-    /// Millionths by which it is too fast.
+    /// Drift of the wall clock, in parts per million.
     WallDriftPpm = 1,
-    /// Monotonic nanoseconds at which that began.
+    /// Start of the drift, in monotonic nanoseconds.
     WallDriftSinceNs = 2,
-    /// Writes of a million that fail with an I/O error.
+    /// Rate of writes that fail with EIO, in parts per million.
     WriteEioPpm = 3,
-    /// Syncs of a million that fail so.
+    /// Rate of syncs that fail with EIO, in parts per million.
     SyncEioPpm = 4,
-    /// Microseconds that a sync takes longer.
+    /// Delay added to each sync, in microseconds.
     SyncDelayUs = 5,
-    /// 1: there is no space left.
+    /// If 1, writes fail with ENOSPC.
     WriteEnospc = 7,
-    /// 1: the next write of several sectors is torn, and the process ends with it.
+    /// If 1, the next multi-sector write is torn and the process is killed.
     WriteTorn = 8,
 }
 
-/// Where the library counts how often a fault met an operation.
+/// Index of the page field in which the shim counts injected disk faults.
 const INJECTED: u64 = 9;
 
-/// The library and the folder of the pages.
+/// The compiled shim and the folder of its control pages.
 pub(crate) struct Shim {
     library: PathBuf,
     folder: PathBuf,
 }
 
 impl Shim {
-    /// Compiles the library into a folder.
+    /// Compiles the shim into `folder`.
     ///
     /// # Errors
-    /// What the compiler says; without one, that.
+    /// Fails if `cc` is missing or compilation fails.
     pub(crate) fn build(folder: &Path) -> Result<Self> {
         let source = folder.join("shim.c");
         let library = folder.join("shim.so");
@@ -67,7 +66,7 @@ impl Shim {
         })
     }
 
-    /// The page of a node, at first without any fault.
+    /// Creates a node's control page, with no fault set.
     pub(crate) fn page(&self, node: u64) -> Result<Page> {
         let path = self.folder.join(format!("page-{node}"));
         let file = File::options()
@@ -80,7 +79,8 @@ impl Shim {
         Ok(Page { file, path })
     }
 
-    /// What a process needs in its environment; faults of the disk concern `disk` alone.
+    /// Returns the environment variables that load the shim. Disk faults affect only files under
+    /// `disk`.
     pub(crate) fn environment(&self, page: &Page, disk: &Path) -> Vec<(String, String)> {
         let text = |path: &Path| path.display().to_string();
         vec![
@@ -91,7 +91,7 @@ impl Shim {
     }
 }
 
-/// What is wrong with one node's clock and disk.
+/// The shared memory page that controls one node's clock and disk faults.
 #[derive(Debug)]
 pub(crate) struct Page {
     file: File,
@@ -99,20 +99,20 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Changes it, for running processes too.
+    /// Sets a field. Running processes see the change at once.
     pub(crate) fn set(&self, field: Field, value: i64) -> Result<()> {
         let at = 8 * field as u64;
         self.file.write_all_at(&value.to_ne_bytes(), at)?;
         Ok(())
     }
 
-    /// How often a fault of the disk has met an operation.
+    /// Returns the number of I/O operations affected by a fault.
     #[cfg(test)]
     pub(crate) fn injected(&self) -> Result<i64> {
         self.read(INJECTED)
     }
 
-    /// Whether nothing is wrong.
+    /// Returns true if no fault is set.
     pub(crate) fn is_calm(&self) -> Result<bool> {
         for at in 0..INJECTED {
             if at != Field::WallDriftSinceNs as u64 && self.read(at)? != 0 {
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wall_clock_of_another_process_jumps_and_comes_back() -> Result<()> {
+    fn clock_offset_shifts_a_child_process_until_cleared() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let shim = Shim::build(folder.path())?;
         let page = shim.page(1)?;
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_write_ends_the_process_with_part_of_it_on_the_disk() -> Result<()> {
+    fn torn_write_stores_some_sectors_and_kills_the_process() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let shim = Shim::build(folder.path())?;
         let page = shim.page(1)?;
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn syncs_and_writes_fail_in_one_folder_only() -> Result<()> {
+    fn disk_faults_affect_only_the_configured_folder() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let disk = folder.path().join("disk");
         fs::create_dir_all(&disk)?;
@@ -201,13 +201,13 @@ mod tests {
         let script = "echo 1 | dd of=a conv=fsync; echo 1 | dd of=../b conv=fsync";
         assert!(!run(&shim, &page, &disk, script)?.contains("error"));
         page.set(Field::SyncEioPpm, 1_000_000)?;
-        let told = run(&shim, &page, &disk, script)?;
-        assert_eq!(told.matches("Input/output error").count(), 1, "{told}");
+        let output = run(&shim, &page, &disk, script)?;
+        assert_eq!(output.matches("Input/output error").count(), 1, "{output}");
         assert!(page.injected()? >= 1);
         page.set(Field::SyncEioPpm, 0)?;
         page.set(Field::WriteEnospc, 1)?;
-        let told = run(&shim, &page, &disk, script)?;
-        assert_eq!(told.matches("No space left").count(), 1, "{told}");
+        let output = run(&shim, &page, &disk, script)?;
+        assert_eq!(output.matches("No space left").count(), 1, "{output}");
         Ok(())
     }
 }

@@ -1,8 +1,7 @@
-//! Proof from the wire: what subscribers were sent, read from a capture, judged without any key.
+//! Checks takeover safety on captured packets, without any key.
 //!
-//! [`capture`] runs tcpdump on the bridge and reads its file packet by packet; [`proof`] holds the two
-//! promises: one key never protects two packets with one index, and nothing of an older home reaches a
-//! subscriber after something of a newer one.
+//! [`capture`] runs tcpdump on the bridge and reads its output. [`proof`] verifies that no SRTP
+//! index is reused under one key, and that a previous home never sends after the new home.
 
 pub(crate) mod capture;
 pub(crate) mod packet;

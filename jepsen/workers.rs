@@ -1,8 +1,8 @@
-//! What goes on in a cluster while it is hurt: clients that do one thing after the other through the
-//! public API and write into the history what they did and what came of it.
+//! The workers of a run: clients that invoke operations through the public API and record them in
+//! the history.
 //!
-//! A worker asks one node, as a client of that node would, and never takes back what it has written: an operation
-//! without an answer stays unknown, and the worker goes on as another process.
+//! A worker runs one operation at a time against one node. An operation without a response stays
+//! indeterminate, and the worker continues as a new process.
 
 pub(crate) mod churn;
 pub(crate) mod registers;
@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use crate::history::{Action, History, Kind};
 
-/// What all workers of a run share.
+/// The history and stop signals shared by all workers of a run.
 #[derive(Clone)]
 pub(crate) struct Shift {
     pub(crate) history: History,
     stop: Arc<AtomicBool>,
     release: Arc<AtomicBool>,
-    /// Workers that still change things; each takes itself off when it has done its last.
+    /// Number of registered workers that may still change room membership.
     busy: Arc<AtomicU64>,
     processes: Arc<AtomicU64>,
 }
@@ -38,49 +38,49 @@ impl Shift {
         }
     }
 
-    /// Whether to go on.
+    /// Returns true until the workload is stopped.
     pub(crate) fn goes_on(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Lets every worker finish what it is doing and end.
-    pub(crate) fn end(&self) {
+    /// Signals all workers to stop after their current operation.
+    pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// One more worker whose end of changes is waited for.
-    pub(crate) fn begins(&self) {
+    /// Registers a worker that must finish before the final reads.
+    pub(crate) fn register_worker(&self) {
         self.busy.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// It changes nothing any more.
-    pub(crate) fn is_done(&self) {
+    /// Records that a registered worker has made its last change.
+    pub(crate) fn finish_worker(&self) {
         self.busy.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Whether none of them changes anything any more.
+    /// Returns true if all registered workers have finished their changes.
     pub(crate) fn is_quiet(&self) -> bool {
         self.busy.load(Ordering::Acquire) == 0
     }
 
-    /// Lets those who are in a room leave it.
+    /// Signals all clients to leave their rooms.
     pub(crate) fn release(&self) {
         self.release.store(true, Ordering::Relaxed);
     }
 
-    /// Whether to leave.
+    /// Returns true once clients should leave their rooms.
     pub(crate) fn is_released(&self) -> bool {
         self.release.load(Ordering::Relaxed)
     }
 
-    /// Waits until it is time to leave.
+    /// Waits for the signal to leave the rooms.
     pub(crate) async fn released(&self) {
         while !self.is_released() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// A process of its own for a worker.
+    /// Creates a logical process that sends its operations to `node`.
     pub(crate) fn process(&self, node: u64) -> Process {
         let mut process = Process {
             shift: self.clone(),
@@ -91,7 +91,7 @@ impl Shift {
         process
     }
 
-    /// Sleeps, but not beyond the end.
+    /// Sleeps for `time`, or until the workload is stopped.
     pub(crate) fn pause(&self, time: Duration) {
         let until = std::time::Instant::now() + time;
         while self.goes_on() {
@@ -104,8 +104,8 @@ impl Shift {
     }
 }
 
-/// Runs a worker that talks to nodes asynchronously, on a thread and a runtime of its own, so that one that
-/// has much to do does not hold up the others.
+/// Runs an async worker on its own thread and runtime, so that a busy worker cannot delay the
+/// others.
 pub(crate) fn on_thread<T, F>(
     name: String,
     work: impl FnOnce() -> F + Send + 'static,
@@ -122,7 +122,7 @@ where
     })
 }
 
-/// One logical process: does one operation at a time, and none after an unknown one.
+/// A Jepsen process: runs one operation at a time, and takes a new name after an indeterminate one.
 pub(crate) struct Process {
     shift: Shift,
     name: String,
@@ -135,12 +135,12 @@ impl Process {
         self.name = number.to_string();
     }
 
-    /// Another node from now on.
-    pub(crate) fn ask(&mut self, node: u64) {
+    /// Sets the node recorded for later operations.
+    pub(crate) fn set_node(&mut self, node: u64) {
         self.node = node;
     }
 
-    /// Writes the beginning of an operation.
+    /// Records an invocation.
     pub(crate) fn begin(&self, f: &'static str, key: &str, value: &str) -> Action {
         let action = Action {
             process: self.name.clone(),
@@ -153,7 +153,7 @@ impl Process {
         action
     }
 
-    /// Writes its end.
+    /// Records a completion.
     pub(crate) fn end(
         &mut self,
         action: &Action,

@@ -1,5 +1,5 @@
-//! People who join and publish and an administrator who creates rooms, through one node, one after the
-//! other and each acknowledged; and what the cluster says afterwards of what they did.
+//! Set workload for `kill-leader` and `power-loss`: sequential joins, publications and room
+//! creations through one node. A final read verifies the acknowledged operations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use testkit::{room_service, token};
 use crate::checker;
 use crate::history::{History, Kind, Operation};
 
-/// Where and for how long to work.
+/// A worker that runs operations against one node until stopped.
 #[derive(Clone)]
 pub(crate) struct Worker {
-    /// Node that is asked.
+    /// The node that receives the requests.
     pub(crate) node: u64,
-    /// Its base URL.
+    /// The node's base URL.
     pub(crate) url: String,
-    /// Where clients gather from, e.g. `127.0.0.1:0`.
+    /// Local address for the clients' ICE candidates, such as `127.0.0.1:0`.
     pub(crate) bind: String,
-    /// Room that people join; created ones are named after it.
+    /// The room to join, and the name prefix of created rooms.
     pub(crate) room: String,
     pub(crate) history: History,
     pub(crate) stop: Arc<AtomicBool>,
@@ -35,7 +35,7 @@ impl Worker {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Joins and publishes one identity after the other; returns who is still in.
+    /// Repeatedly joins and publishes with a new identity. Returns the connected clients.
     pub(crate) async fn join_and_publish(self) -> Vec<Client> {
         let process = format!("join-{}", self.node);
         let record = |kind, f, value: &str, failure: Option<anyhow::Error>| {
@@ -85,9 +85,9 @@ impl Worker {
         }
     }
 
-    /// Gives a participant numbers for metadata, each higher than the one before.
+    /// Writes an increasing counter to a participant's metadata.
     pub(crate) fn count_up(&self, room: &str, identity: &str) {
-        /// Everybody in the room is told.
+        /// Delay between updates, because each is broadcast to the whole room.
         const PAUSE: Duration = Duration::from_millis(50);
         let mut count = 0;
         while self.goes_on() {
@@ -113,7 +113,7 @@ impl Worker {
     }
 }
 
-/// A refusal in so many words was not applied; of anything else the outcome is unknown.
+/// Classifies an error: an explicit rejection is `Fail`, and any other error is `Info`.
 fn outcome_of(failure: &anyhow::Error) -> Kind {
     let text = format!("{failure:#}");
     let refusals = [
@@ -129,7 +129,7 @@ fn outcome_of(failure: &anyhow::Error) -> Kind {
     }
 }
 
-/// What a node says is there.
+/// The final state, as read from one node.
 pub(crate) struct Survey {
     joined: BTreeSet<String>,
     published: BTreeSet<String>,
@@ -137,8 +137,8 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Who joined `room`, who publishes there and which rooms were created beside it.
-    pub(crate) fn ask(url: &str, room: &str) -> Result<Self> {
+    /// Reads the participants and publishers of `room`, and the rooms that the workers created.
+    pub(crate) fn read(url: &str, room: &str) -> Result<Self> {
         let listed = room_service::call(url, "ListParticipants", room, &json!({ "room": room }))?;
         let participants = listed["participants"]
             .as_array()
@@ -168,7 +168,7 @@ impl Survey {
         })
     }
 
-    /// What was acknowledged and is not there, and what is there although nobody asked for it.
+    /// Returns a violation for each lost or phantom value.
     pub(crate) fn check(&self, operations: &[Operation]) -> Vec<String> {
         let mut violations = checker::lost(operations, "join", &self.joined);
         violations.extend(checker::lost(operations, "publish", &self.published));

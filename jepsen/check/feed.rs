@@ -12,7 +12,7 @@ use super::Opinion;
 pub(crate) struct Told {
     /// Number of commands applied up to this message.
     pub(crate) revision: u64,
-    pub(crate) what: What,
+    pub(crate) content: What,
 }
 
 /// Content of a feed message.
@@ -31,7 +31,7 @@ pub(crate) enum What {
 pub(crate) struct Feed {
     /// Node that was watched.
     pub(crate) node: u64,
-    pub(crate) told: Vec<Told>,
+    pub(crate) messages: Vec<Told>,
 }
 
 /// The part of a feed from one snapshot to the next: a revision range and its changes.
@@ -85,10 +85,10 @@ pub(crate) fn judge(feeds: &[Feed]) -> Opinion {
 
 fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Segment> {
     let mut segments: Vec<Segment> = Vec::new();
-    for message in &feed.told {
-        let Told { revision, what } = message;
-        let Some(last) = segments.last_mut().filter(|_| *what != What::Snapshot) else {
-            if *what != What::Snapshot {
+    for message in &feed.messages {
+        let Told { revision, content } = message;
+        let Some(last) = segments.last_mut().filter(|_| *content != What::Snapshot) else {
+            if *content != What::Snapshot {
                 opinion.violated(format!(
                     "node {}'s feed starts without a snapshot",
                     feed.node
@@ -104,7 +104,7 @@ fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Segment> {
             }
             continue;
         };
-        let advances = match what {
+        let advances = match content {
             What::Change(change) => {
                 let advances = *revision > last.until;
                 if advances {
@@ -129,26 +129,26 @@ fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Segment> {
 mod tests {
     use super::*;
 
-    fn change(revision: u64, what: &str) -> Told {
+    fn change(revision: u64, content: &str) -> Told {
         Told {
             revision,
-            what: What::Change(what.to_owned()),
+            content: What::Change(content.to_owned()),
         }
     }
 
     fn begin(revision: u64) -> Told {
         Told {
             revision,
-            what: What::Snapshot,
+            content: What::Snapshot,
         }
     }
 
     fn check_feeds(feeds: &[&[Told]]) -> Opinion {
         let feeds: Vec<Feed> = (1..)
             .zip(feeds)
-            .map(|(node, told)| Feed {
+            .map(|(node, messages)| Feed {
                 node,
-                told: told.to_vec(),
+                messages: messages.to_vec(),
             })
             .collect();
         judge(&feeds)
@@ -158,7 +158,7 @@ mod tests {
     fn accepts_equal_feeds_that_start_at_different_revisions() {
         let progress = Told {
             revision: 9,
-            what: What::Progress,
+            content: What::Progress,
         };
         let one = [
             begin(1),

@@ -1,6 +1,6 @@
 //! Checks that acknowledged revocations hold.
 //!
-//! After a removal, no node accepts the token, and forwarding of the participant's media stops
+//! After a removal, no node accepts the token, and forwarding of the participant's messages stops
 //! within a time limit. After the publish permission is revoked, publishing fails.
 //!
 //! A node partitioned from the majority keeps its calls and cannot learn of removals. Partitioned
@@ -11,16 +11,16 @@ use std::collections::HashMap;
 use super::{Opinion, seconds};
 use crate::history::{Kind, Operation, spans};
 
-/// Maximum time for which media is still forwarded after an acknowledged removal, in nanoseconds.
-/// Time during a partition does not count.
+/// Maximum time for which messages are still forwarded after an acknowledged removal, in
+/// nanoseconds. Time during a partition does not count.
 pub(crate) const FORWARDED_MAX: u64 = 2_000_000_000;
 
-/// The last packet of a removed participant that any subscriber received.
+/// The last message of a removed participant that was delivered.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LastHeard {
     pub(crate) identity: String,
     /// Send time, in nanoseconds of the history's clock.
-    pub(crate) said: u64,
+    pub(crate) sent_at: u64,
 }
 
 /// Returns the time in `from..to` covered by the partition intervals `cuts`, which may overlap.
@@ -83,11 +83,11 @@ pub(crate) fn judge(operations: &[Operation], forwarded: &[LastHeard], cuts: &[(
         let Some(acknowledged) = revoked.get(last.identity.as_str()) else {
             continue;
         };
-        let after = last.said.saturating_sub(*acknowledged);
-        let cut = cut_between(cuts, *acknowledged, last.said);
+        let after = last.sent_at.saturating_sub(*acknowledged);
+        let cut = cut_between(cuts, *acknowledged, last.sent_at);
         if after - cut > FORWARDED_MAX {
             opinion.violated(format!(
-                "media that {} sent {} after its removal was forwarded; partitions cover {} of that time",
+                "a message that {} sent {} after its removal was forwarded; partitions cover {} of that time",
                 last.identity,
                 seconds(after),
                 seconds(cut)
@@ -95,7 +95,7 @@ pub(crate) fn judge(operations: &[Operation], forwarded: &[LastHeard], cuts: &[(
         }
     }
     opinion.looked_at = format!(
-        "{} removals, {} revoked permissions, {tries} later attempts, {} last packets",
+        "{} removals, {} revoked permissions, {tries} later attempts, {} last messages",
         revoked.len(),
         forbidden.len(),
         forwarded.len()
@@ -167,11 +167,11 @@ mod tests {
     }
 
     #[test]
-    fn detects_media_forwarded_too_long_after_removal() {
+    fn detects_a_message_forwarded_too_long_after_removal() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
         let forwarded = |after| LastHeard {
             identity: "mallory".to_owned(),
-            said: operations[1].time + after,
+            sent_at: operations[1].time + after,
         };
         assert_eq!(judge(&operations, &[forwarded(FORWARDED_MAX)], &[]).count, 0);
         assert_eq!(
@@ -186,7 +186,7 @@ mod tests {
         let acknowledged = operations[1].time;
         let forwarded = |after| LastHeard {
             identity: "mallory".to_owned(),
-            said: acknowledged + after,
+            sent_at: acknowledged + after,
         };
         let second = 1_000_000_000;
         // The two partitions overlap, and together cover 4 s after the removal.
@@ -201,7 +201,7 @@ mod tests {
         let bound = FORWARDED_MAX + 4 * second;
         assert_eq!(judge(&operations, &[forwarded(bound)], &cuts).count, 0);
         assert_eq!(judge(&operations, &[forwarded(bound + 1)], &cuts).count, 1);
-        // Partitions before the removal or after the packet do not extend the limit.
+        // Partitions before the removal or after the message do not extend the limit.
         let others = [(0, acknowledged), (acknowledged + 9 * second, u64::MAX)];
         let late = forwarded(FORWARDED_MAX + 1);
         assert_eq!(judge(&operations, &[late], &others).count, 1);

@@ -178,10 +178,10 @@ impl Report {
                 }
                 if !wire.hold() {
                     found.push(format!(
-                        "{name}: on the wire {} indices reused, {} packets of an older home",
+                        "{name}: on the wire {} indices reused, {} packets of a previous home",
                         wire.index_reused, wire.older_after_newer
                     ));
-                    found.extend(wire.told.iter().map(|told| format!("{name}: {told}")));
+                    found.extend(wire.violations.iter().map(|told| format!("{name}: {told}")));
                 }
             }
         }
@@ -323,7 +323,7 @@ pub(crate) fn print(report: &Report) {
         match &section.wire {
             None => say("  nothing was captured"),
             Some(wire) => say(&format!(
-                "  on the wire: {} packets, {} keys, {} addresses continued a key, {} moves, {} packets on proxied paths; {} indices reused, {} packets of an older home, {} whose handshake was not seen, {} reports unread",
+                "  on the wire: {} packets, {} keys, {} addresses continued a key, {} moves, {} packets on proxied paths; {} indices reused, {} packets of a previous home, {} whose handshake was not seen, {} reports unread",
                 wire.packets,
                 wire.generations,
                 wire.continued,

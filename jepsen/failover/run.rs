@@ -158,7 +158,7 @@ pub(crate) fn prove(capture: Capture, out: Option<&Path>) -> Result<Findings> {
         (1..=NODES).any(|id| [node_address(id), floating_address(id)].contains(&address))
     });
     while let Some(datagram) = reader.next()? {
-        proof.take(&datagram);
+        proof.handle(&datagram);
     }
     let findings = proof.findings();
     if let (false, Some(out)) = (findings.hold(), out) {

@@ -71,7 +71,7 @@ impl Acknowledged {
             .and_then(|text| text.parse().ok());
         ensure!(
             found >= Some(*wanted),
-            "write {wanted} was acknowledged, but it has {found:?}"
+            "write {wanted} was acknowledged, but the node has {found:?}"
         );
         Ok(())
     }

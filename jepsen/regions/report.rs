@@ -1,4 +1,5 @@
-//! What the clients saw of a region's failure, held against the promises of `docs/regions.md`.
+//! Checks the clients' observations of a region failure against the guarantees in
+//! `docs/regions.md`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,17 +10,18 @@ use serde::Serialize;
 use super::Fault;
 use crate::clock::Ms;
 use crate::failover::agents::{Kind, Media};
-use crate::failover::judge::{Judgement, Path as Way, Spread};
+use crate::failover::judge::{Judgement, Path as Route, Spread};
 use crate::say;
 
-/// Messages that a failing region took this shortly before its end may be lost.
+/// Messages that a region accepted within this time before its failure may be lost.
 const LOSS_WINDOW: Ms = 300.0;
 
-/// One fault.
+/// Results of one region fault.
 #[derive(Serialize)]
 pub(super) struct Round {
     fault: Fault,
-    /// From a client's arrival in its new region until it and the witnesses get each other's media.
+    /// Time from a client's connection to its new region until media flows to and from the
+    /// observer.
     time_to_media_ms: Vec<(Kind, Media, Ms)>,
     pub(super) violations: Vec<String>,
     judgement: Judgement,
@@ -32,10 +34,11 @@ impl Round {
             for media in Media::ALL {
                 let gaps = judgement.gaps.iter().filter(|gap| {
                     gap.media == media
-                        && matches!(gap.path, Way::HitToOthers | Way::OthersToHit)
+                        && matches!(gap.path, Route::HitToOthers | Route::OthersToHit)
                         && [&gap.from, &gap.to].contains(&&client.identity)
                 });
-                // A region that still runs serves until the client has moved: then the gap itself counts.
+                // A region that is still running forwards media until the client moves, so the
+                // whole gap counts.
                 let times = gaps.filter_map(|gap| {
                     let before_arrival = (client.knocked_ms? - gap.begins_ms).max(0.0);
                     Some((gap.ms + media.cadence_ms() - before_arrival).max(0.0))
@@ -81,8 +84,9 @@ fn violations(fault: Fault, judgement: &Judgement) -> Vec<String> {
             .iter()
             .find(|client| client.identity == *identity)
     };
-    // An SDK that joins anew reports to its own user that all others left, and forgets its messages.
-    let joined_anew = |identity: &String| client(identity).is_some_and(|client| client.joins > 0);
+    // On a full reconnect, an SDK reports all other participants as disconnected and drops its
+    // buffered messages.
+    let rejoined = |identity: &String| client(identity).is_some_and(|client| client.joins > 0);
     let is_loss = matches!(fault, Fault::Kill | Fault::KillLate | Fault::Cut);
     let mut found = Vec::new();
     for (identity, event) in &judgement.events {
@@ -92,14 +96,14 @@ fn violations(fault: Fault, judgement: &Judgement) -> Vec<String> {
             "track_unpublished",
         ]
         .contains(&&*event.name);
-        if event.name == "disconnected" || is_of_others && !joined_anew(identity) {
+        if event.name == "disconnected" || is_of_others && !rejoined(identity) {
             found.push(format!("{identity} saw {} of {:?}", event.name, event.who));
         }
     }
     let lost = judgement.lost.iter().filter(|lost| {
         let is_in_window =
             is_loss && client(&lost.from).is_some() && (-LOSS_WINDOW..=0.0).contains(&lost.sent_ms);
-        !is_in_window && !joined_anew(&lost.from) && !joined_anew(&lost.to)
+        !is_in_window && !rejoined(&lost.from) && !rejoined(&lost.to)
     });
     let counts = &judgement.counts;
     for (count, what) in [
@@ -115,12 +119,12 @@ fn violations(fault: Fault, judgement: &Judgement) -> Vec<String> {
         found.extend((count > 0).then(|| format!("{count} {what}")));
     }
     if fault == Fault::KillLate && counts.full_reconnects == 0 {
-        found.push("no client joined anew, so the round proves nothing".to_owned());
+        found.push("no client rejoined, so the round is inconclusive".to_owned());
     }
     found
 }
 
-/// Writes the rounds to a file and prints their table. Returns what broke a promise.
+/// Writes the rounds as JSON and prints a summary table. Returns the violations.
 pub(super) fn conclude(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
     if let Some(folder) = file.parent() {
         std::fs::create_dir_all(folder)?;

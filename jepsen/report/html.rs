@@ -1,5 +1,5 @@
-//! A run as one page that needs nothing else: verdict, table, judges, and a timeline of faults, operations
-//! and silences of media above each other.
+//! Renders a run as a self-contained HTML page: verdict, statistics, checker results, and a
+//! timeline of faults, operations and media gaps.
 
 use std::fmt::Write as _;
 
@@ -10,18 +10,18 @@ use crate::history::Kind;
 use crate::run::conduct::Outcome;
 use crate::run::timeline::{Fault, Outcome as Installation};
 
-/// Pixels of a second.
+/// Pixels per second on the timeline.
 const SECOND: f64 = 16.0;
-/// Room for the names of the lanes.
+/// Width of the lane labels, in pixels.
 const LEFT: f64 = 120.0;
-/// Height of a lane, and between two.
+/// Height of a timeline lane, in pixels.
 const LANE: f64 = 20.0;
 const GAP: f64 = 4.0;
-/// Height of the chart of operations.
+/// Height of the operations chart, in pixels.
 const CHART: f64 = 90.0;
-/// Nanoseconds of a step of that chart.
+/// Bucket width of the operations chart, in nanoseconds.
 const STEP: u64 = 250_000_000;
-/// Silences of media shorter than this are not drawn, in milliseconds.
+/// Shortest media gap that is drawn.
 const SILENCE_MIN_MS: f64 = 40.0;
 
 const STYLE: &str = "
@@ -45,19 +45,19 @@ svg text { font: 11px system-ui, sans-serif; fill: var(--dim); } svg .name { fil
   border-radius: 2px; margin-right: .35rem; vertical-align: -1px; }
 ";
 
-/// The page.
+/// Renders the HTML report.
 pub(crate) fn of(outcome: &Outcome) -> String {
     let plan = &outcome.plan;
     let (class, word) = match outcome.verdict() {
-        Verdict::Holds => ("good", "every check held"),
+        Verdict::Holds => ("good", "all checks passed"),
         Verdict::Violated(_) => ("bad", "violated"),
-        _ => ("doubt", "proves nothing"),
+        _ => ("doubt", "inconclusive"),
     };
     let mut page = format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
          <title>{name}: {word}</title><style>{STYLE}</style><h1>{name} <span class=\"verdict {class}\">{word}</span></h1>\
          <p class=sub>seed {}, {} nodes, {} faults, {:.0} s, {:.0} operations a second before the first fault, \
-         {} sessions resumed, {} begun anew</p>",
+         {} sessions resumed, {} rejoined</p>",
         plan.seed,
         plan.nodes,
         outcome.faults.len(),
@@ -74,7 +74,7 @@ pub(crate) fn of(outcome: &Outcome) -> String {
         ("var(--info)", "outcome unknown"),
         ("var(--fail)", "refused"),
         ("var(--bad)", "fault"),
-        ("var(--doubt)", "not whole yet"),
+        ("var(--doubt)", "recovering"),
         ("var(--media)", "media silent"),
     ] {
         let _ = write!(
@@ -85,7 +85,7 @@ pub(crate) fn of(outcome: &Outcome) -> String {
     page.push_str("</p><div class=scroll>");
     timeline(&mut page, outcome);
     page.push_str("</div>");
-    figures(&mut page, outcome);
+    statistics(&mut page, outcome);
     judges(&mut page, &outcome.opinions);
     faults(&mut page, outcome);
     page.push_str("</html>");
@@ -100,7 +100,7 @@ fn escaped(text: &str) -> String {
 }
 
 fn violations(page: &mut String, opinions: &[Opinion]) {
-    let told = |page: &mut String, class: &str, judge: &str, what: &String| {
+    let paragraph = |page: &mut String, class: &str, judge: &str, what: &String| {
         let _ = write!(
             page,
             "<p class={class}><b>{judge}</b>: {}</p>",
@@ -109,10 +109,10 @@ fn violations(page: &mut String, opinions: &[Opinion]) {
     };
     for opinion in opinions {
         for what in &opinion.violations {
-            told(page, "v", opinion.judge, what);
+            paragraph(page, "v", opinion.judge, what);
         }
         for what in &opinion.undecided {
-            told(page, "u", opinion.judge, what);
+            paragraph(page, "u", opinion.judge, what);
         }
     }
 }
@@ -121,7 +121,7 @@ fn x(ns: u64) -> f64 {
     LEFT + ns as f64 / 1e9 * SECOND
 }
 
-/// Lanes: the operations, each node's faults, each probe's silences.
+/// Draws the timeline: operations, each node's faults and each probe's media gaps.
 fn timeline(page: &mut String, outcome: &Outcome) {
     let end = outcome.operations.last().map_or(0, |last| last.time);
     let nodes = outcome.plan.nodes as usize;
@@ -166,7 +166,7 @@ fn timeline(page: &mut String, outcome: &Outcome) {
                 "var(--bad)",
                 &fault.told,
             );
-            let told = format!("not whole yet after {}", fault.told);
+            let told = format!("recovering after {}", fault.told);
             bar(
                 page,
                 fault.healed,
@@ -214,7 +214,7 @@ fn seconds(page: &mut String, end: u64, height: f64) {
     }
 }
 
-/// How many operations ended in each step of time, by how they ended.
+/// Draws the completed operations per time bucket, stacked by outcome.
 fn chart(page: &mut String, outcome: &Outcome, end: u64) {
     let steps = (end / STEP + 1) as usize;
     let mut counts = vec![[0_u32; 3]; steps];
@@ -227,7 +227,7 @@ fn chart(page: &mut String, outcome: &Outcome, end: u64) {
         };
         counts[(operation.time / STEP) as usize][kind] += 1;
     }
-    // The reads of all keys at the end would make everything else small: what is higher is cut off.
+    // Scale to the 97th percentile, or the burst of final reads would dwarf the other bars.
     let mut sums: Vec<u32> = counts.iter().map(|one| one.iter().sum()).collect();
     sums.sort_unstable();
     let usual = sums.get(sums.len() * 97 / 100).copied().unwrap_or(1);
@@ -259,9 +259,9 @@ fn chart(page: &mut String, outcome: &Outcome, end: u64) {
     );
 }
 
-fn figures(page: &mut String, outcome: &Outcome) {
+fn statistics(page: &mut String, outcome: &Outcome) {
     page.push_str(
-        "<h2>Figures</h2><div class=scroll><table><tr><th>fault<th class=n>n<th class=n>no write acknowledged, ms\
+        "<h2>Statistics</h2><div class=scroll><table><tr><th>fault<th class=n>n<th class=n>no write acknowledged, ms\
          <th class=n>whole again after, ms<th class=n>media silent, ms<th class=n>violations in its runs",
     );
     let spread = |spread: crate::run::timeline::Spread| {
@@ -291,16 +291,16 @@ fn figures(page: &mut String, outcome: &Outcome) {
 }
 
 fn judges(page: &mut String, opinions: &[Opinion]) {
-    page.push_str("<h2>Judges</h2><div class=scroll><table><tr><th>judge<th>says<th>looked at");
+    page.push_str("<h2>Checkers</h2><div class=scroll><table><tr><th>checker<th>result<th>checked");
     for opinion in opinions {
-        let (class, says) = match (opinion.count, opinion.undecided.len()) {
+        let (class, status) = match (opinion.count, opinion.undecided.len()) {
             (0, 0) => ("h", "holds".to_owned()),
             (0, _) => ("u", "undecided".to_owned()),
             (count, _) => ("v", format!("{count} violations")),
         };
         let _ = write!(
             page,
-            "<tr><td>{}<td class={class}>{says}<td>{}",
+            "<tr><td>{}<td class={class}>{status}<td>{}",
             opinion.judge,
             escaped(&opinion.looked_at)
         );

@@ -1,4 +1,4 @@
-//! A run as Markdown: verdict, table, what each judge looked at and found.
+//! Renders a run as Markdown: statistics, checker results and faults.
 
 use std::fmt::Write as _;
 
@@ -6,12 +6,12 @@ use super::table;
 use crate::run::conduct::Outcome;
 use crate::run::timeline::Outcome as Installation;
 
-/// The page.
+/// Renders the Markdown report.
 pub(crate) fn of(outcome: &Outcome) -> String {
     let plan = &outcome.plan;
     let mut text = format!(
         "# Run {}\n\nSeed {}, {} nodes, {} faults planned, {:.0} s; {:.0} operations a second before the first \
-         fault. Again: `chaos run --plan plan.json`.\n\n",
+         fault. Reproduce with `chaos run --plan plan.json`.\n\n",
         plan.name,
         plan.seed,
         plan.nodes,
@@ -20,7 +20,7 @@ pub(crate) fn of(outcome: &Outcome) -> String {
         outcome.baseline_rate
     );
     text.push_str(&table::markdown(&table::rows(&[outcome])));
-    text.push_str("\n| judge | looked at | violations | undecided |\n|---|---|---|---|\n");
+    text.push_str("\n| checker | checked | violations | undecided |\n|---|---|---|---|\n");
     for opinion in &outcome.opinions {
         let _ = writeln!(
             text,

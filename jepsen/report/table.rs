@@ -15,23 +15,23 @@ use crate::run::timeline::{Outcome as Installation, Spread};
 pub(crate) struct Row {
     pub(crate) fault: String,
     pub(crate) nodes: u64,
-    /// Faults surely in force.
+    /// Number of confirmed injections.
     pub(crate) n: usize,
-    /// Faults of which that is not known.
+    /// Number of injections with an unknown result.
     pub(crate) indeterminate: usize,
-    /// Why none was: it is not covered.
+    /// The reason why the fault could not be injected.
     pub(crate) missing: Option<String>,
     /// Longest time without an acknowledged write, in milliseconds, from the fault to the recovery.
     pub(crate) unavailable: Spread,
     /// From the end of the fault until every node reads and writes, in milliseconds.
     pub(crate) recovery: Spread,
-    /// Longest silence of each media probe, less its cadence, in milliseconds.
+    /// Longest gap of each media probe, minus the packet interval, in milliseconds.
     pub(crate) media: Spread,
     /// Violations of runs that had this fault.
     pub(crate) violations: usize,
 }
 
-/// The rows of some runs; overlapping faults are one row.
+/// Aggregates runs by fault class and cluster size. Overlapping faults share one row.
 pub(crate) fn rows(outcomes: &[&Outcome]) -> Vec<Row> {
     let mut found: BTreeMap<(Option<Class>, u64), Group> = BTreeMap::new();
     for outcome in outcomes {
@@ -90,7 +90,7 @@ fn spread(spread: Spread) -> String {
     format!("{:.0} / {:.0} / {:.0}", spread.p50, spread.p99, spread.max)
 }
 
-/// The table in Markdown.
+/// Formats the rows as Markdown.
 pub(crate) fn markdown(rows: &[Row]) -> String {
     let mut text = String::from(
         "| fault | nodes | n | no write acknowledged, ms (p50 / p99 / max) | whole again after, ms | media silent, ms \
@@ -120,7 +120,7 @@ pub(crate) fn markdown(rows: &[Row]) -> String {
     text
 }
 
-/// The table for a terminal.
+/// Formats the rows for a terminal.
 pub(crate) fn text(rows: &[Row]) -> String {
     let head = |cells: [&str; 7]| {
         let [fault, nodes, n, unavailable, recovery, media, violations] = cells;

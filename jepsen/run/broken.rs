@@ -1,7 +1,7 @@
-//! Trust in the judges: programs that are broken on purpose, each of which a named plan must find out.
+//! `chaos broken`: tests the checkers against deliberately planted server bugs.
 //!
-//! The program under test is built with the feature `planted-bugs`; `FLOTILLA_PLANTED` chooses the defect. A run that
-//! finds nothing, or something else than it should, fails.
+//! The server is built with the `planted-bugs` feature, and `FLOTILLA_PLANTED` selects the bug. The
+//! run fails unless one of the expected checkers reports a violation.
 
 use std::time::Instant;
 
@@ -15,24 +15,24 @@ use crate::lab::{self, Names};
 use crate::nemesis::Class;
 use crate::{Verdict, outside, say};
 
-/// A defect.
+/// A planted server bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Plant {
+pub(crate) enum PlantedBug {
     /// Changes are acknowledged before they are on the disk.
     NoFsync,
-    /// A node that others have taken over from goes on sending.
+    /// A node keeps sending media after its participants were taken over.
     NoFence,
-    /// Who was removed may come back.
+    /// A removed participant can join again.
     LostRevocation,
 }
 
-impl Plant {
+impl PlantedBug {
     fn name(self) -> String {
         self.to_possible_value()
             .map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// The plan that must find it.
+    /// Returns the plan that must expose this bug.
     fn plan(self, seed: u64) -> Plan {
         let name = format!("broken-{}", self.name());
         match self {
@@ -48,7 +48,7 @@ impl Plant {
         }
     }
 
-    /// Who must find it.
+    /// Returns the checkers of which at least one must detect this bug.
     fn judges(self) -> &'static [&'static str] {
         match self {
             Self::NoFsync => &[
@@ -70,27 +70,27 @@ impl Plant {
 /// Options of `chaos broken`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// What to draw the plans from.
+    /// Seed of the plan generator.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Which defects; all without it.
+    /// Bugs to test. Defaults to all.
     #[arg(long, value_delimiter = ',')]
-    plants: Vec<Plant>,
-    /// The one that the process in the namespaces does.
+    plants: Vec<PlantedBug>,
+    /// The bug that this child process tests.
     #[arg(long, hide = true)]
-    plant: Option<Plant>,
+    plant: Option<PlantedBug>,
     #[command(flatten)]
     common: Common,
 }
 
-/// Tries all of them, or in the namespaces one.
+/// Starts a child process for each selected bug. Inside the namespaces, tests one bug.
 pub(crate) async fn run(options: Options) -> Result<Verdict> {
     if let (Some(lab), Some(plant)) = (options.common.lab, options.plant) {
-        return tokio::task::block_in_place(|| one(&options, plant, Names(lab)));
+        return tokio::task::block_in_place(|| test_bug(&options, plant, Names(lab)));
     }
     outside::build()?;
     let plants = if options.plants.is_empty() {
-        Plant::value_variants().to_vec()
+        PlantedBug::value_variants().to_vec()
     } else {
         options.plants.clone()
     };
@@ -101,9 +101,9 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         let environment = [("FLOTILLA_PLANTED", plant.name())];
         let verdict = lab::play_bare_with(3, &more, &environment).await?;
         let found = matches!(verdict, Verdict::Told(Some(0)));
-        let told = if found { "FOUND" } else { "ESCAPED" };
+        let status = if found { "FOUND" } else { "ESCAPED" };
         say(&format!(
-            "{told}: {} within {:.0} s",
+            "{status}: {} within {:.0} s",
             plant.name(),
             begun.elapsed().as_secs_f64()
         ));
@@ -123,7 +123,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     })
 }
 
-fn one(options: &Options, plant: Plant, names: Names) -> Result<Verdict> {
+fn test_bug(options: &Options, plant: PlantedBug, names: Names) -> Result<Verdict> {
     let doctor = Doctor::examine();
     let outcome = carry_out(plant.plan(options.seed), names, &options.common, &doctor)?;
     let found: Vec<&str> = outcome

@@ -1,4 +1,4 @@
-//! Carries out a plan.
+//! Executes a plan: starts the cluster and the workload, drives the nemesis, and runs the checkers.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,18 +25,19 @@ use crate::net::emulator::{Chance, Stats};
 use crate::workers::stream::Probed;
 use crate::{Verdict, say};
 
-/// How long the cluster is watched before the first fault.
+/// Duration of the baseline before the first fault.
 const BASELINE: Duration = Duration::from_secs(3);
-/// Fewer acknowledged operations a second before the first fault mean that the harness is broken.
+/// Minimum baseline rate of acknowledged operations per second. A lower rate indicates a broken
+/// harness.
 const BASELINE_RATE_MIN: f64 = 10.0;
-/// Between two parts, so that each begins in peace.
-const REST: Duration = Duration::from_millis(250);
-/// So many keys are judged by search as well.
+/// Fault-free pause before each part of a plan.
+const PART_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of keys that are also checked by linearizability search.
 const SEARCHED: usize = 40;
-/// Media that is silent for longer is worth a look into the logs, milliseconds.
+/// Media gap above which the node logs are saved.
 const SILENCE_MS: f64 = 10_000.0;
 
-/// What came of a run.
+/// Results of a run.
 #[derive(Serialize)]
 pub(crate) struct Outcome {
     pub(crate) plan: Plan,
@@ -46,9 +47,9 @@ pub(crate) struct Outcome {
     /// Acknowledged operations a second before the first fault.
     pub(crate) baseline_rate: f64,
     pub(crate) lasted_s: f64,
-    /// The longest silence of each media probe around each fault, in milliseconds; same order as the faults.
+    /// The longest gap of each media probe, for each entry of `faults`.
     pub(crate) gaps_ms: Vec<Vec<f64>>,
-    /// Sessions of media probes that resumed, and that had to begin anew.
+    /// Number of session resumes by the media probes.
     pub(crate) resumes: u64,
     pub(crate) rejoins: u64,
     #[serde(skip)]
@@ -57,25 +58,25 @@ pub(crate) struct Outcome {
     pub(crate) history: History,
     #[serde(skip)]
     pub(crate) operations: Vec<Operation>,
-    /// What nodes logged as errors, and how often; disks that fail make some.
+    /// Distinct errors in the node logs, with counts. Disk faults cause some.
     pub(crate) errors: Vec<(String, usize)>,
-    /// What this machine cannot inject.
+    /// Faults that this machine cannot inject.
     pub(crate) not_covered: Vec<String>,
 }
 
 impl Outcome {
-    /// Lets go of what only its own report needs.
+    /// Frees the data that the matrix table does not need.
     pub(crate) fn forget_details(&mut self) {
         self.probes.clear();
         self.history = History::new();
-        // The table needs when writes were acknowledged.
+        // The table needs the times of acknowledged writes.
         self.operations
             .retain(|one| one.kind == Kind::Ok && one.f == "write");
     }
 
-    /// What it is worth.
+    /// Combines the checker results into a verdict.
     pub(crate) fn verdict(&self) -> Verdict {
-        let told = |judge: &str, what: &String| format!("{judge}: {what}");
+        let describe = |judge: &str, what: &String| format!("{judge}: {what}");
         let violations: Vec<String> = self
             .opinions
             .iter()
@@ -97,10 +98,10 @@ impl Outcome {
     }
 }
 
-/// Carries out a plan from setup to judgement.
+/// Executes a plan and runs the checkers.
 ///
 /// # Errors
-/// What broke in the harness; a broken promise is part of the outcome.
+/// Fails on harness errors only. Violations are part of the outcome.
 pub(crate) fn conduct(
     plan: &Plan,
     names: Names,
@@ -112,18 +113,18 @@ pub(crate) fn conduct(
     let history = History::new();
     let mut world = World::new(names, plan.nodes, plan.seed).context("setup")?;
     let work = Work::start(&world, &history, common, plan).context("the workload")?;
-    let mut stage = Stage {
+    let mut executor = Executor {
         history: history.clone(),
         faults: Vec::new(),
         agreements: Vec::new(),
         liveness: Opinion::new("recovery"),
     };
-    let baseline_rate = stage.baseline()?;
+    let baseline_rate = executor.baseline()?;
     for (number, part) in plan.parts.iter().enumerate() {
         let progress = format!("{}/{}", number + 1, plan.parts.len());
         work.await_media();
-        if !stage.part(&mut world, part, doctor, &progress)? {
-            say("the cluster did not recover: the rest of the plan is left out");
+        if !executor.part(&mut world, part, doctor, &progress)? {
+            say("the cluster did not recover: the rest of the plan is skipped");
             break;
         }
     }
@@ -137,19 +138,19 @@ pub(crate) fn conduct(
     let network = world.control.stats();
     let operations = history.operations();
     let planned: BTreeSet<Class> = plan.steps().map(|step| step.class).collect();
-    let mut opinions = stage.judge(&operations, &seen, &planned, baseline_rate);
+    let mut opinions = executor.judge(&operations, &seen, &planned, baseline_rate);
     let mut panics = Opinion::new("panics");
     let errors = world.errors();
     panics.looked_at = format!("the nodes' logs; {} kinds of errors in them", errors.len());
     panics.extend(world.panics());
     opinions.push(panics);
-    let gaps_ms: Vec<Vec<f64>> = stage
+    let gaps_ms: Vec<Vec<f64>> = executor
         .faults
         .iter()
         .map(|fault| seen.gaps_ms(fault))
         .collect();
     let is_silent = gaps_ms.iter().flatten().any(|gap| *gap > SILENCE_MS);
-    // Also those that may be lost, as with a loss of power.
+    // Save the logs even for permitted message losses, such as after a power loss.
     let mut streams = seen.probes.iter().flat_map(|probe| &probe.data);
     let has_losses = streams.any(data::has_losses);
     if is_silent || has_losses || opinions.iter().any(|one| one.count > 0) {
@@ -166,7 +167,7 @@ pub(crate) fn conduct(
         rejoins: seen.probes.iter().map(|probe| probe.rejoins).sum(),
         probes: seen.probes,
         plan: plan.clone(),
-        faults: stage.faults,
+        faults: executor.faults,
         opinions,
         network,
         baseline_rate,
@@ -178,21 +179,21 @@ pub(crate) fn conduct(
     })
 }
 
-/// A fault in force and when it is to end.
-struct Running {
+/// An active fault and the time to heal it.
+struct ActiveFault {
     until: Instant,
     injected: Injected,
     fault: Fault,
 }
 
-struct Stage {
+struct Executor {
     history: History,
     faults: Vec<Fault>,
     agreements: Vec<Agreement>,
     liveness: Opinion,
 }
 
-impl Stage {
+impl Executor {
     fn baseline(&self) -> Result<f64> {
         let before = self.history.len();
         let begun = Instant::now();
@@ -206,7 +207,7 @@ impl Stage {
         Ok(rate)
     }
 
-    /// Some faults and the recovery from them. False if there was none.
+    /// Injects and heals the faults of one part. Returns false if the cluster did not recover.
     fn part(
         &mut self,
         world: &mut World,
@@ -214,10 +215,10 @@ impl Stage {
         doctor: &Doctor,
         progress: &str,
     ) -> Result<bool> {
-        std::thread::sleep(REST);
+        std::thread::sleep(PART_INTERVAL);
         let begun = Instant::now();
         let mut waiting = part.steps.iter().peekable();
-        let mut running: Vec<Running> = Vec::new();
+        let mut running: Vec<ActiveFault> = Vec::new();
         let mut done: Vec<Fault> = Vec::new();
         let combined = part.steps.len() > 1;
         while waiting.peek().is_some() || !running.is_empty() {
@@ -248,7 +249,7 @@ impl Stage {
             self.liveness
                 .violated(format!("after {}: {failure:#}", told.join(" + ")));
         } else {
-            self.agree(world, &done);
+            self.sample_hashes(world, &done);
             let left = world.leftovers()?;
             self.liveness.undecided.extend(left);
         }
@@ -259,7 +260,7 @@ impl Stage {
         Ok(recovered.is_ok())
     }
 
-    fn agree(&mut self, world: &World, done: &[Fault]) {
+    fn sample_hashes(&mut self, world: &World, done: &[Fault]) {
         let told: Vec<&str> = done.iter().map(|fault| fault.told.as_str()).collect();
         let when = format!("after {}", told.join(" + "));
         match world.hashes() {
@@ -289,7 +290,7 @@ impl Stage {
         step: &Step,
         doctor: &Doctor,
         combined: bool,
-    ) -> Result<Running, Box<Fault>> {
+    ) -> Result<ActiveFault, Box<Fault>> {
         let mut fault = Fault {
             class: step.class,
             role: step.role,
@@ -317,7 +318,7 @@ impl Stage {
             Ok(injected) => {
                 fault.hit.clone_from(&injected.hit);
                 fault.told = format!("{}: {}", step.class.name(), injected.told);
-                Ok(Running {
+                Ok(ActiveFault {
                     until: Instant::now() + Duration::from_millis(step.lasts_ms),
                     injected,
                     fault,
@@ -326,7 +327,7 @@ impl Stage {
             Err(failure) => {
                 fault.outcome = Installation::Indeterminate(format!("{failure:#}"));
                 for id in world.ids() {
-                    // Half an injection may have stopped a node.
+                    // A partial injection may have stopped a node.
                     if let Err(failure) = world.start(id) {
                         fault.remarks.push(format!("{failure:#}"));
                     }
@@ -337,8 +338,8 @@ impl Stage {
         }
     }
 
-    fn heal(&mut self, world: &mut World, one: Running) -> Result<Fault> {
-        let Running {
+    fn heal(&mut self, world: &mut World, one: ActiveFault) -> Result<Fault> {
+        let ActiveFault {
             injected,
             mut fault,
             ..
@@ -348,7 +349,7 @@ impl Stage {
             Ok(remarks) => fault.remarks.extend(remarks),
             Err(failure) => {
                 self.liveness
-                    .violated(format!("{} could not be undone: {failure:#}", fault.told));
+                    .violated(format!("{} could not be healed: {failure:#}", fault.told));
             }
         }
         let action = Action {
@@ -372,7 +373,7 @@ impl Stage {
         let mut opinions = Vec::new();
         opinions.extend(registers::judge(operations, SEARCHED));
         opinions.push(convergence::judge(&self.agreements));
-        self.bounds(operations);
+        self.check_availability(operations);
         self.liveness.looked_at = format!("{} faults", self.faults.len());
         opinions.push(self.liveness.clone());
         opinions.extend(seen.judge(operations, &self.faults));
@@ -380,8 +381,8 @@ impl Stage {
         opinions
     }
 
-    /// Changes went on where a majority was well.
-    fn bounds(&mut self, operations: &[Operation]) {
+    /// Checks that writes resumed in time during each single fault that left a healthy majority.
+    fn check_availability(&mut self, operations: &[Operation]) {
         let mut found = Vec::new();
         for fault in &self.faults {
             let Promise::GoesOn(bound) = fault.class.promise() else {
@@ -424,7 +425,7 @@ impl Stage {
             seen: seen as u64,
         };
         let mut needs = vec![
-            need("faults in force", 1, installed.clone().count()),
+            need("faults injected", 1, installed.clone().count()),
             need("operations acknowledged", 200, acknowledged),
             need("operations acknowledged during faults", 1, during),
             need(
@@ -441,7 +442,7 @@ impl Stage {
         }
         for class in planned {
             let seen = installed.clone().filter(|fault| fault.class == *class);
-            needs.push(need(&format!("{} in force", class.name()), 1, seen.count()));
+            needs.push(need(&format!("{} injected", class.name()), 1, seen.count()));
         }
         needs.extend(seen.needs(&self.faults));
         coverage::judge(&needs)
@@ -453,7 +454,7 @@ fn told(fault: &Fault, progress: &str) -> String {
     match &fault.outcome {
         Installation::Installed => {
             let mut text = format!(
-                "[{progress}] {} for {:.1} s, whole {:.2} s after it",
+                "[{progress}] {} for {:.1} s, recovered {:.2} s later",
                 fault.told,
                 ms(fault.at, fault.healed) / 1e3,
                 ms(fault.healed, fault.recovered) / 1e3

@@ -1,8 +1,8 @@
-//! The matrix: every kind of fault alone, so many times that percentiles mean something, and runs of
-//! overlapping ones, on clusters of three and of five nodes.
+//! `chaos matrix`: injects each fault class often enough for percentiles, then overlapping faults,
+//! on three and five nodes.
 //!
-//! Kinds that hurt the same part of a machine share a cluster, one fault after the other: what one of them leaves
-//! behind is met by the next. Each run has its own report; the table is over all of them.
+//! Related classes run in sequence on one cluster, so each also meets the state left by earlier
+//! ones. Each run has its own report, and one table summarizes all runs.
 
 use std::path::{Path, PathBuf};
 
@@ -20,29 +20,29 @@ use crate::{Verdict, outside, say};
 /// Options of `chaos matrix`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// What to draw the plans from.
+    /// Seed of the plan generator.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How often each kind of fault is injected alone, over all sizes.
+    /// Number of single injections per fault class, summed over all cluster sizes.
     #[arg(long, default_value_t = 20)]
     times: u32,
-    /// Runs of overlapping faults, over all sizes.
+    /// Number of runs with overlapping faults, summed over all cluster sizes.
     #[arg(long, default_value_t = 10)]
     combined: u32,
-    /// Sizes of clusters.
+    /// Cluster sizes, in nodes.
     #[arg(long, value_delimiter = ',', default_values_t = [3, 5])]
     sizes: Vec<u64>,
     /// Only these families of faults.
     #[arg(long, value_delimiter = ',')]
     families: Vec<String>,
-    /// The size that the process in the namespaces does.
+    /// The cluster size that this child process runs.
     #[arg(long, hide = true)]
     size: Option<u64>,
     #[command(flatten)]
     common: Common,
 }
 
-/// Kinds of faults that share a cluster.
+/// Families of related fault classes. Each family runs on one cluster.
 const FAMILIES: [(&str, &[Class]); 8] = [
     (
         "process",
@@ -105,31 +105,31 @@ const FAMILIES: [(&str, &[Class]); 8] = [
     ),
 ];
 
-/// Parts of a run of overlapping faults.
+/// Number of parts in a plan with overlapping faults.
 const COMBINED_PARTS: u32 = 6;
 
 impl Options {
-    /// How many of `all` are done at this size; the first size gets the greater share, and kinds that need
-    /// more nodes are done where they can be. Of restarts of one node after the other, which take half a minute with
-    /// five, half as many are done at each further size.
+    /// Returns this cluster size's share of `all` injections, split among the sizes that support
+    /// `class`. Earlier sizes get the remainder. Rolling restarts take 30 s on five nodes, so later
+    /// sizes give half of theirs to the first.
     fn share(&self, all: u32, size: u64, class: Option<Class>) -> u32 {
-        let able: Vec<u64> = self
+        let eligible: Vec<u64> = self
             .sizes
             .iter()
             .copied()
             .filter(|size| class.is_none_or(|class| class.missing_with(*size).is_none()))
             .collect();
-        let Some(place) = able.iter().position(|able| *able == size) else {
+        let Some(index) = eligible.iter().position(|eligible| *eligible == size) else {
             return 0;
         };
-        let count = u32::try_from(able.len()).unwrap_or(1);
+        let count = u32::try_from(eligible.len()).unwrap_or(1);
         let (even, rest) = (all / count, all % count);
-        let share = even + u32::from(place < rest as usize);
+        let share = even + u32::from(index < rest as usize);
         let fewer = match class {
             Some(Class::RollingRestart) => even / 2,
             _ => 0,
         };
-        if place == 0 {
+        if index == 0 {
             share + fewer * (count - 1)
         } else {
             share - fewer
@@ -170,7 +170,7 @@ impl Options {
     }
 }
 
-/// Does all sizes, or in the namespaces one of them.
+/// Starts a child process for each cluster size. Inside the namespaces, runs one size.
 pub(crate) async fn run(options: Options) -> Result<Verdict> {
     if let (Some(lab), Some(size)) = (options.common.lab, options.size) {
         return tokio::task::block_in_place(|| one_size(&options, size, Names(lab)));
@@ -224,8 +224,8 @@ fn one_size(options: &Options, size: u64, names: Names) -> Result<Verdict> {
                 outcomes.push(outcome);
             }
             Err(failure) => {
-                say(&format!("{name} broke: {failure:#}"));
-                undecided.push(format!("{name} broke: {failure:#}"));
+                say(&format!("{name} failed: {failure:#}"));
+                undecided.push(format!("{name} failed: {failure:#}"));
             }
         }
         write_rows(&options.rows_file(size), &outcomes)?;
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_fault_is_in_one_family() {
+    fn every_fault_class_is_in_exactly_one_family() {
         let mut in_families: Vec<Class> =
             FAMILIES.iter().flat_map(|(_, all)| all.to_vec()).collect();
         in_families.sort_unstable();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_comes_at_least_twenty_times_and_ten_runs_are_combined() {
+    fn default_matrix_has_twenty_injections_per_class_and_ten_combined_runs() {
         let options = Line::parse_from(["matrix"]).options;
         let plans: Vec<Plan> = options
             .sizes

@@ -1,4 +1,5 @@
-//! What a run is going to do, drawn from its seed before anything happens: printed, saved, repeatable.
+//! The generator: derives a run's fault schedule from a seed. A plan can be printed, saved and
+//! replayed.
 
 use std::path::Path;
 
@@ -8,26 +9,26 @@ use serde::{Deserialize, Serialize};
 use crate::nemesis::{Class, Role};
 use crate::net::emulator::Chance;
 
-/// A fault of a plan.
+/// One scheduled fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Step {
-    /// Milliseconds after the beginning of its part.
+    /// Injection time, relative to the start of the step's part.
     pub(crate) at_ms: u64,
     pub(crate) class: Class,
     pub(crate) role: Role,
     pub(crate) lasts_ms: u64,
-    /// For what the fault draws by itself.
+    /// Seed for the fault's random parameters.
     pub(crate) seed: u64,
 }
 
-/// Faults with one recovery after them.
+/// A group of faults, followed by a wait for recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Part {
-    /// Where they overlap, they do.
+    /// The faults, in order of start time. They may overlap.
     pub(crate) steps: Vec<Step>,
 }
 
-/// A whole run.
+/// The fault schedule of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) name: String,
@@ -36,8 +37,9 @@ pub(crate) struct Plan {
     pub(crate) parts: Vec<Part>,
 }
 
-/// Faults that leave no majority, or need every node, are not overlapped with others.
-fn stands_alone(class: Class) -> bool {
+/// Returns true for faults that must not overlap with others, because they break the quorum or need
+/// every node.
+fn is_exclusive(class: Class) -> bool {
     matches!(
         class,
         Class::PowerQuorum
@@ -53,7 +55,7 @@ fn stands_alone(class: Class) -> bool {
 }
 
 impl Plan {
-    /// Each of these classes so many times, one after the other.
+    /// Generates a plan that injects each class `times` times, without overlap.
     pub(crate) fn alone(name: &str, seed: u64, nodes: u64, classes: &[Class], times: u32) -> Self {
         let mut chance = Chance(seed);
         let mut parts = Vec::new();
@@ -63,7 +65,7 @@ impl Plan {
                 let step = Step {
                     at_ms: 0,
                     class: *class,
-                    // Each role comes as often as the others.
+                    // Rotate through the target roles.
                     role: roles[round % roles.len()],
                     lasts_ms: class.lasts_ms() * 3 / 4 + chance.below(class.lasts_ms() / 2),
                     seed: chance.next(),
@@ -79,18 +81,19 @@ impl Plan {
         }
     }
 
-    /// Two or three faults at a time, each run with a random subset of the classes (swarm).
+    /// Generates a plan with two or three faults per part, from a random subset of `classes` (swarm
+    /// testing).
     pub(crate) fn combined(seed: u64, nodes: u64, classes: &[Class], parts: u32) -> Self {
         let mut chance = Chance(seed);
-        let able: Vec<Class> = classes
+        let eligible: Vec<Class> = classes
             .iter()
             .copied()
-            .filter(|class| !stands_alone(*class) && class.missing_with(nodes).is_none())
+            .filter(|class| !is_exclusive(*class) && class.missing_with(nodes).is_none())
             .collect();
-        let mut swarm = able.clone();
+        let mut swarm = eligible.clone();
         swarm.retain(|_| chance.below(3) > 0);
         if swarm.len() < 2 {
-            swarm = able;
+            swarm = eligible;
         }
         let parts = (0..parts)
             .map(|_| {
@@ -119,12 +122,12 @@ impl Plan {
         }
     }
 
-    /// Its faults.
+    /// Returns all scheduled faults.
     pub(crate) fn steps(&self) -> impl Iterator<Item = &Step> {
         self.parts.iter().flat_map(|part| &part.steps)
     }
 
-    /// The plan as a person reads it.
+    /// Formats the plan for the terminal.
     pub(crate) fn told(&self) -> String {
         let mut text = format!(
             "plan {}: seed {}, {} nodes, {} faults in {} parts\n",
@@ -153,13 +156,13 @@ impl Plan {
         text
     }
 
-    /// Saves it.
+    /// Saves the plan as JSON.
     pub(crate) fn write(&self, path: &Path) -> Result<()> {
         std::fs::write(path, serde_json::to_vec_pretty(self)?)
             .with_context(|| path.display().to_string())
     }
 
-    /// Reads a saved one.
+    /// Loads a plan from JSON.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
         serde_json::from_slice(&bytes).with_context(|| path.display().to_string())
@@ -171,16 +174,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_plan() {
+    fn combined_plan_is_determined_by_its_seed() {
         let plan = |seed| Plan::combined(seed, 5, &Class::all(), 10);
         assert_eq!(plan(1), plan(1));
         assert_ne!(plan(1).parts, plan(2).parts);
-        assert!(plan(1).steps().all(|step| !stands_alone(step.class)));
+        assert!(plan(1).steps().all(|step| !is_exclusive(step.class)));
         assert!(plan(1).parts.iter().all(|part| part.steps.len() >= 2));
     }
 
     #[test]
-    fn each_class_comes_as_often_as_asked_and_to_each_role() {
+    fn single_fault_plan_targets_each_role_equally_often() {
         let plan = Plan::alone("x", 3, 3, &[Class::Kill, Class::Pause], 8);
         assert_eq!(plan.parts.len(), 16);
         for role in Role::ALL {
@@ -190,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_plan_is_the_plan() -> Result<()> {
+    fn plan_round_trips_through_json() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let file = folder.path().join("plan.json");
         let plan = Plan::combined(9, 3, &Class::all(), 4);

@@ -1,19 +1,19 @@
-//! What was done to the cluster, when, and how long it took to be well again.
+//! Records each injected fault with its injection, healing and recovery times.
 
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Kind, Operation};
 use crate::nemesis::{Class, Role};
 
-/// What became of an injection.
+/// Result of a fault injection.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Outcome {
-    /// It was in force.
+    /// The fault was injected.
     Installed,
-    /// This machine or this cluster cannot have it.
+    /// This machine or cluster size does not support the fault.
     Missing(String),
-    /// Nobody knows whether it was.
+    /// The injection failed and may have taken partial effect.
     Indeterminate(String),
 }
 
@@ -23,22 +23,22 @@ pub(crate) struct Fault {
     pub(crate) class: Class,
     pub(crate) role: Role,
     pub(crate) hit: Vec<u64>,
-    /// Who led when it began.
+    /// The Raft leader at injection time.
     pub(crate) leader: u64,
     pub(crate) told: String,
     pub(crate) outcome: Outcome,
     pub(crate) at: u64,
     pub(crate) healed: u64,
-    /// When every node read and wrote again; the part's.
+    /// Time at which every node accepted writes again. All faults of a part share it.
     pub(crate) recovered: u64,
-    /// Others were in force meanwhile.
+    /// Whether the fault's part had other faults.
     pub(crate) combined: bool,
     pub(crate) remarks: Vec<String>,
 }
 
 impl Fault {
-    /// The longest time without an acknowledged write anywhere, between the fault and the recovery: what a
-    /// client sees that asks whoever answers.
+    /// Returns the longest interval without an acknowledged write at any node, from injection to
+    /// recovery.
     pub(crate) fn unavailable_ns(&self, operations: &[Operation]) -> u64 {
         let mut last = self.at;
         let mut longest = 0;
@@ -54,7 +54,7 @@ impl Fault {
         longest.max(self.recovered.saturating_sub(last))
     }
 
-    /// The same up to the end of the fault alone.
+    /// Returns the longest interval without an acknowledged write, from injection to healing.
     pub(crate) fn unavailable_during_ns(&self, operations: &[Operation]) -> u64 {
         let during = Self {
             recovered: self.healed,
@@ -63,7 +63,7 @@ impl Fault {
         during.unavailable_ns(operations)
     }
 
-    /// Operations acknowledged while it was in force.
+    /// Counts the operations acknowledged while the fault was active.
     pub(crate) fn acknowledged_during(&self, operations: &[Operation]) -> usize {
         operations
             .iter()
@@ -73,7 +73,7 @@ impl Fault {
     }
 }
 
-/// n, median, 99th percentile and greatest of some figures.
+/// Count, median, 99th percentile and maximum of a sample.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Spread {
     pub(crate) n: usize,
@@ -83,18 +83,18 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// Of milliseconds, or whatever they are.
-    pub(crate) fn of(mut figures: Vec<f64>) -> Self {
-        figures.sort_by(f64::total_cmp);
+    /// Computes nearest-rank percentiles. All are zero for an empty sample.
+    pub(crate) fn of(mut samples: Vec<f64>) -> Self {
+        samples.sort_by(f64::total_cmp);
         let at = |share: f64| {
-            let index = (figures.len() as f64 * share).ceil() as usize;
-            figures.get(index.saturating_sub(1)).copied().unwrap_or(0.0)
+            let index = (samples.len() as f64 * share).ceil() as usize;
+            samples.get(index.saturating_sub(1)).copied().unwrap_or(0.0)
         };
         Self {
-            n: figures.len(),
+            n: samples.len(),
             p50: at(0.5),
             p99: at(0.99),
-            max: figures.last().copied().unwrap_or(0.0),
+            max: samples.last().copied().unwrap_or(0.0),
         }
     }
 }
@@ -105,7 +105,7 @@ mod tests {
     use crate::history::{Action, History};
 
     #[test]
-    fn the_longest_time_without_a_write_is_found() {
+    fn unavailability_is_the_longest_interval_without_an_acknowledged_write() {
         let history = History::new();
         let action = Action {
             process: "0".to_owned(),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_figures_that_were_seen() {
+    fn percentiles_use_nearest_rank() {
         let spread = Spread::of((1..=100).rev().map(f64::from).collect());
         assert_eq!(
             (spread.n, spread.p50, spread.p99, spread.max),

@@ -1,4 +1,4 @@
-//! Everything that goes on in the cluster during a run, started and ended together.
+//! The workload of a run: starts and stops all workers, and collects their observations.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -32,16 +32,16 @@ use crate::workers::{Shift, churn, revoke, watch};
 
 /// Register workers per node.
 const REGISTERS_PER_NODE: u64 = 2;
-/// Departed clients' participants may stay for LiveKit's departure timeout.
-const EMPTY_MAX: Duration = Duration::from_secs(40);
-/// The last join or departure may take so long.
-const QUIET_MAX: Duration = Duration::from_secs(60);
-/// What is on its way when everybody stops arrives within this.
+/// Timeout for the rooms to empty. Participants may remain for LiveKit's departure timeout.
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(40);
+/// Timeout for the workers' last join or leave.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for in-flight requests after the workers stop.
 const DRAIN: Duration = Duration::from_secs(2);
-/// Media may take so long after a fault; what takes longer is for the judge to find.
-const MEDIA_MAX: Duration = Duration::from_secs(20);
-/// Messages that a publisher has kept while its node was out of reach may take so long.
-const LAST_MAX: Duration = Duration::from_secs(15);
+/// Time to wait for media before the next fault. The checker reports longer gaps.
+const MEDIA_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for messages that a publisher buffered while its node was unreachable.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The workers of a run.
 pub(crate) struct Work {
@@ -58,18 +58,18 @@ pub(crate) struct Work {
     before: Vec<Holding>,
 }
 
-/// What they saw besides the history.
+/// The workers' observations that are not in the history.
 pub(crate) struct Seen {
     pub(crate) probes: Vec<Probed>,
-    /// Of the streams of messages that did not come back: how far they got.
+    /// Progress descriptions of the message streams that never resumed.
     unread: Vec<String>,
     stayed: BTreeSet<String>,
     scans: Vec<Scan>,
     feeds: Vec<Feed>,
     served: Vec<Served>,
-    heard: Vec<LastHeard>,
+    forwarded: Vec<LastHeard>,
     wire: Findings,
-    /// A line for each datagram that the judge `wire` saw.
+    /// One line per datagram that the wire checker processed.
     pub(crate) datagrams: String,
     untapped: u64,
     before: Vec<Holding>,
@@ -78,14 +78,14 @@ pub(crate) struct Seen {
 }
 
 impl Work {
-    /// Starts all of it.
+    /// Starts all workers and the wire checker.
     pub(crate) fn start(
         world: &World,
         history: &History,
         common: &Common,
         plan: &Plan,
     ) -> Result<Self> {
-        let before = holdings(world)?;
+        let before = resource_usage(world)?;
         let (shift, seed, urls) = (Shift::new(history.clone()), plan.seed, world.urls());
         let tap = world.control.tap();
         let wire = std::thread::Builder::new()
@@ -94,7 +94,7 @@ impl Work {
                 let mut proof = Proof::new(|address| address.octets()[3] < 100);
                 let mut lines = String::new();
                 for datagram in tap {
-                    proof.take(&datagram);
+                    proof.handle(&datagram);
                     let _ = writeln!(lines, "{datagram}");
                 }
                 (proof.findings(), lines)
@@ -144,29 +144,30 @@ impl Work {
         })
     }
 
-    /// Waits until every stream is heard, so that the next fault finds somebody to hurt.
+    /// Waits until every probe receives media, so that the next fault affects active streams.
     pub(crate) fn await_media(&self) {
         let since = self.shift.history.now();
-        let _ = wait(MEDIA_MAX, "every stream is heard", || {
+        let _ = wait(MEDIA_TIMEOUT, "every probe receives media", || {
             Ok(self.progress.iter().all(|one| one.is_heard_since(since)))
         });
     }
 
-    /// Ends all of it: changes first, then everybody is asked who is there, then everybody leaves.
+    /// Stops the writes, takes the final reads, disconnects all clients, and collects the
+    /// observations.
     pub(crate) fn end(self, world: &mut World) -> Result<Seen> {
-        self.shift.end();
+        self.shift.stop();
         for writer in self.writers {
             writer.join().map_err(|_| anyhow!("a writer panicked"))?;
         }
-        wait(QUIET_MAX, "nobody changes anything", || {
+        wait(STOP_TIMEOUT, "all workers have stopped", || {
             Ok(self.shift.is_quiet())
         })?;
         std::thread::sleep(DRAIN);
         for progress in &self.progress {
             progress.close();
         }
-        // Whether all of them come is for the judges to say.
-        let _ = wait(LAST_MAX, "every message has been read", || {
+        // Ignore a timeout, because the data checker reports missing messages.
+        let _ = wait(DELIVERY_TIMEOUT, "every message has been read", || {
             Ok(self.progress.iter().all(|one| one.is_all_read()))
         });
         let unread = world.ids().zip(&self.progress);
@@ -189,13 +190,13 @@ impl Work {
         for churn in self.churns {
             stayed.extend(churn.join().map_err(|_| anyhow!("a churn panicked"))??);
         }
-        let heard = self.revoker.join();
-        let heard = heard.map_err(|_| anyhow!("the revoker panicked"))??;
+        let forwarded = self.revoker.join();
+        let forwarded = forwarded.map_err(|_| anyhow!("the revoker panicked"))??;
         let mut probes = Vec::new();
         for probe in self.probes {
             probes.push(probe.join().map_err(|_| anyhow!("a probe panicked"))??);
         }
-        let (after, left) = emptied(world)?;
+        let (after, left) = wait_until_empty(world)?;
         let (mut feeds, mut served) = (Vec::new(), Vec::new());
         for watcher in self.watchers {
             let (feed, homes) = watcher.end()?;
@@ -206,7 +207,7 @@ impl Work {
         let (wire, datagrams) = self
             .wire
             .join()
-            .map_err(|_| anyhow!("the wire's judge panicked"))?;
+            .map_err(|_| anyhow!("the wire checker panicked"))?;
         Ok(Seen {
             probes,
             unread,
@@ -214,7 +215,7 @@ impl Work {
             scans,
             feeds,
             served,
-            heard,
+            forwarded,
             wire,
             datagrams,
             untapped: world.control.stats().untapped,
@@ -226,7 +227,7 @@ impl Work {
 }
 
 impl Seen {
-    /// What the judges of it say.
+    /// Runs the checkers that use these observations.
     pub(crate) fn judge(&self, operations: &[Operation], faults: &[Fault]) -> Vec<Opinion> {
         let streams: Vec<media::Stream> =
             self.probes.iter().map(|one| one.stream.clone()).collect();
@@ -252,7 +253,7 @@ impl Seen {
             feed::judge(&self.feeds),
             media::judge(&streams),
             data::judge(&received, &power, &self.unread),
-            revocation::judge(operations, &self.heard, &cuts),
+            revocation::judge(operations, &self.forwarded, &cuts),
             leak::judge(&self.before, &self.after),
             self.wire(),
             media::judge_silence(&streams, &spans),
@@ -270,18 +271,18 @@ impl Seen {
             "{} protected packets, {} handshakes, {} connections that moved with their keys, {} moves",
             found.packets, found.generations, found.continued, found.moves
         );
-        opinion.extend(found.told.iter().cloned());
+        opinion.extend(found.violations.iter().cloned());
         let more = (found.index_reused + found.older_after_newer) as usize;
         opinion.count = opinion.count.max(more);
         if self.untapped > 0 {
             opinion
                 .undecided
-                .push(format!("{} packets were not looked at", self.untapped));
+                .push(format!("{} packets were not checked", self.untapped));
         }
         opinion
     }
 
-    /// What a run must have seen of it.
+    /// Returns the workload's coverage requirements.
     pub(crate) fn needs(&self, faults: &[Fault]) -> Vec<Need> {
         let need = |what: &str, least: u64, seen: usize| Need {
             what: what.to_owned(),
@@ -299,20 +300,20 @@ impl Seen {
             need(
                 "changes watched",
                 20,
-                self.feeds.iter().map(|feed| feed.told.len()).sum(),
+                self.feeds.iter().map(|feed| feed.messages.len()).sum(),
             ),
         ];
-        let moves_people = faults.iter().any(|fault| {
+        let moves_participants = faults.iter().any(|fault| {
             fault.outcome == Installation::Installed
                 && matches!(fault.class, Class::Kill | Class::Drain)
         });
-        if moves_people {
+        if moves_participants {
             needs.push(need("sessions resumed", 1, resumes as usize));
         }
         needs
     }
 
-    /// The longest silence of each stream around a fault, in milliseconds.
+    /// Returns each stream's longest gap during a fault and its recovery, in milliseconds.
     pub(crate) fn gaps_ms(&self, fault: &Fault) -> Vec<f64> {
         self.probes
             .iter()
@@ -322,7 +323,7 @@ impl Seen {
     }
 }
 
-/// Who is in a room, as a node says.
+/// Reads a room's participants at one node.
 fn scan(node: u64, url: &str, room: &str) -> Option<Scan> {
     let body = json!({ "room": room });
     let Answer::Done(listed) = Api::new(url).call("ListParticipants", room, &body) else {
@@ -345,22 +346,23 @@ fn scan(node: u64, url: &str, room: &str) -> Option<Scan> {
     Some(scan)
 }
 
-/// Waits until nobody is left, and says what the nodes hold then, and who is left if somebody is.
-fn emptied(world: &World) -> Result<(Vec<Holding>, Option<String>)> {
-    let deadline = Instant::now() + EMPTY_MAX;
+/// Waits until all rooms are empty. Returns each node's resource usage, and on timeout the
+/// remaining participants.
+fn wait_until_empty(world: &World) -> Result<(Vec<Holding>, Option<String>)> {
+    let deadline = Instant::now() + EMPTY_TIMEOUT;
     loop {
-        let after = holdings(world)?;
+        let after = resource_usage(world)?;
         let count = |one: &Holding| one.participants + one.tracks + one.routes;
         let is_empty = after.iter().all(|one| count(one) == 0);
         if is_empty || Instant::now() > deadline {
-            let left = (!is_empty).then(|| who_is_left(world));
+            let left = (!is_empty).then(|| remaining_participants(world));
             return Ok((after, left));
         }
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
-fn who_is_left(world: &World) -> String {
+fn remaining_participants(world: &World) -> String {
     let rooms = world.cluster.admin(&["rooms"]).unwrap_or_default();
     let rooms = rooms["rooms"].as_array().cloned().unwrap_or_default();
     let mut told = Vec::new();
@@ -380,10 +382,10 @@ fn who_is_left(world: &World) -> String {
             ));
         }
     }
-    format!("after everybody has left: {}", told.join(", "))
+    format!("participants remain after all clients left: {}", told.join(", "))
 }
 
-fn holdings(world: &World) -> Result<Vec<Holding>> {
+fn resource_usage(world: &World) -> Result<Vec<Holding>> {
     let nodes = world.cluster.admin(&["nodes"])?;
     let routes = world.cluster.admin(&["routes"])?;
     let rooms = world.cluster.admin(&["rooms"])?;
@@ -408,7 +410,7 @@ fn holdings(world: &World) -> Result<Vec<Holding>> {
                 participants: own
                     .and_then(|node| node["participants"].as_u64())
                     .unwrap_or(0),
-                // Tracks belong to rooms; one node is made to answer for all.
+                // Tracks are counted per room, so attribute them all to node 1.
                 tracks: if id == 1 { sum(&rooms, "tracks") } else { 0 },
                 routes: all.filter(of_node).count() as u64,
             })

@@ -1,7 +1,7 @@
-//! Everything that a run hurts: the cluster, its network, its disks, its clocks.
+//! The system under test: the cluster with its network, disks and clocks.
 //!
-//! Lives in the judge's namespace. Nodes are `flotilla` processes in namespaces of their own, each with its data on an
-//! ext4 image of its own if the machine can do that, and with the shim loaded.
+//! Each node is a `flotilla` process in its own namespace, with the shim preloaded. Its data is on
+//! a separate ext4 image if the machine supports that.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use crate::net::End;
 use crate::net::emulator::{Chance, Control, Emulator};
 use crate::shim::{Page, Shim};
 
-/// How long a node that was hurt may take to work again once the fault is over.
+/// Timeout for a node to recover after a fault is healed.
 pub(crate) const READY_MAX: Duration = Duration::from_secs(40);
-/// How long all nodes may take to have one state that they all keep.
-const HASHES_MAX: Duration = Duration::from_secs(15);
-/// Clients that a run may have.
+/// Timeout for finding a log index whose state all nodes still retain.
+const HASHES_TIMEOUT: Duration = Duration::from_secs(15);
+/// Number of client addresses in the emulated network.
 pub(crate) const CLIENTS: usize = 140;
 
-/// See the module.
+/// A cluster and the handles that inject faults into it.
 pub(crate) struct World {
     pub(crate) cluster: Cluster,
     pub(crate) control: Control,
@@ -36,20 +36,20 @@ pub(crate) struct World {
     pages: Vec<Arc<Page>>,
     rack: Option<Rack>,
     _folder: TempDir,
-    // Ends after the cluster, which needs its network to stop in peace.
+    // Dropped after the cluster, which needs the network for a graceful shutdown.
     _emulator: Emulator,
 }
 
-/// Whether a node says that it does not keep a state any more.
-fn is_gone(error: &anyhow::Error) -> bool {
+/// Returns true if the error says that the node no longer retains the requested state.
+fn is_compacted(error: &anyhow::Error) -> bool {
     format!("{error:#}").contains("is no longer kept on this node")
 }
 
 impl World {
-    /// Starts a cluster of so many nodes in the namespaces of a lab.
+    /// Starts a cluster of `count` nodes in existing namespaces.
     ///
     /// # Errors
-    /// What did not come up.
+    /// Fails if the emulator, the shim, a disk or a node cannot be set up.
     pub(crate) fn new(names: Names, count: u64, seed: u64) -> Result<Self> {
         let folder = TempDir::with_prefix("flotilla-chaos-")?;
         let mut namespaces: Vec<(String, Vec<End>)> = (1..=count)
@@ -102,24 +102,24 @@ impl World {
         })
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
-    /// Their numbers.
+    /// Returns all node IDs.
     pub(crate) fn ids(&self) -> impl Iterator<Item = u64> + use<> {
         1..=self.count
     }
 
-    /// Where everybody is.
+    /// Returns all hosts of the emulated network.
     pub(crate) fn ends(&self) -> Vec<End> {
         let mut ends: Vec<End> = self.ids().map(End::node).collect();
         ends.extend(self.client_ends());
         ends
     }
 
-    /// Where clients and the judge are.
+    /// Returns the hosts of the clients and the harness.
     pub(crate) fn client_ends(&self) -> Vec<End> {
         let mut ends = vec![End::JUDGE];
         ends.extend((0..CLIENTS).map(End::client));
@@ -135,7 +135,7 @@ impl World {
         self.cluster.nodes[Self::index(id)].url.clone()
     }
 
-    /// All of them.
+    /// Returns the ID and base URL of every node.
     pub(crate) fn urls(&self) -> Vec<(u64, String)> {
         self.ids().map(|id| (id, self.url(id))).collect()
     }
@@ -145,38 +145,38 @@ impl World {
         self.cluster.nodes[Self::index(id)].pid()
     }
 
-    /// Whether its process lives.
+    /// Returns true if the node's process is running.
     pub(crate) fn is_running(&mut self, id: u64) -> bool {
         self.cluster.node(id).is_running()
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL to a node and waits for it to exit.
     pub(crate) fn kill(&mut self, id: u64) -> Result<()> {
         self.cluster.node(id).kill()
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM to a node and waits for it to exit.
     pub(crate) fn terminate(&mut self, id: u64) -> Result<()> {
         self.cluster.node(id).terminate()
     }
 
-    /// Starts a node that does not run.
+    /// Starts a node unless it is running.
     pub(crate) fn start(&mut self, id: u64) -> Result<()> {
         if self.is_running(id) {
             return Ok(());
         }
-        // What is left of a process that ended by itself.
+        // Reap the process if it exited by itself.
         self.cluster.node(id).kill()?;
         self.cluster.node(id).start()
     }
 
-    /// Waits until it answers; gives up as soon as its process has ended.
+    /// Waits until the node serves API requests. Fails at once if its process exits.
     pub(crate) fn wait_until_answers(&mut self, id: u64) -> Result<()> {
         let api = Api::new(&self.url(id));
         let deadline = Instant::now() + READY_MAX;
         while Instant::now() < deadline {
             if !self.is_running(id) {
-                bail!("node {id} has ended: {}", self.last_words(id));
+                bail!("node {id} exited: {}", self.last_words(id));
             }
             if matches!(
                 api.call("ListRooms", "", &json!({ "names": ["-"] })),
@@ -186,25 +186,26 @@ impl World {
             }
             std::thread::sleep(Duration::from_millis(30));
         }
-        bail!("node {id} does not answer within {READY_MAX:?}")
+        bail!("node {id} does not respond within {READY_MAX:?}")
     }
 
-    /// The last line that a node has logged and that says why it ended.
+    /// Returns the last lines of a node's log, to explain an exit.
     pub(crate) fn last_words(&self, id: u64) -> String {
         let log = self.cluster.nodes[Self::index(id)].log();
         let lines = log.lines().rev().filter(|line| !line.trim().is_empty());
-        let mut told: Vec<&str> = lines.take(3).collect();
-        told.reverse();
-        let told = told.join(" / ");
-        told.chars().take(600).collect()
+        let mut text: Vec<&str> = lines.take(3).collect();
+        text.reverse();
+        let text = text.join(" / ");
+        text.chars().take(600).collect()
     }
 
-    /// Asks the admin API of all nodes at once and gives the first answer: any may be paused or out of reach.
+    /// Queries the admin API of all nodes in parallel, because any may be unreachable. Returns the
+    /// first success.
     ///
     /// # Errors
-    /// The last refusal, if none answers.
-    pub(crate) fn ask(&self, arguments: &[&str]) -> Result<Value> {
-        let (tell, told) = std::sync::mpsc::channel();
+    /// Returns the last error if all nodes fail.
+    pub(crate) fn admin_any(&self, arguments: &[&str]) -> Result<Value> {
+        let (sender, results) = std::sync::mpsc::channel();
         for node in self
             .cluster
             .nodes
@@ -215,37 +216,37 @@ impl World {
             all.extend(node.admin_arguments().map(str::to_owned));
             all.push("--json".to_owned());
             all.extend(arguments.iter().map(|one| (*one).to_owned()));
-            let tell = tell.clone();
-            // Who does not answer ends by its own limit of time, unheard.
+            let sender = sender.clone();
+            // The thread is detached. A query to an unresponsive node ends at its own timeout.
             std::thread::spawn(move || {
                 let all: Vec<&str> = all.iter().map(String::as_str).collect();
-                let _ = tell.send(testkit::cluster::flotilla(&all));
+                let _ = sender.send(testkit::cluster::flotilla(&all));
             });
         }
-        drop(tell);
+        drop(sender);
         let mut last = None;
-        for answer in told {
-            match answer {
-                Ok(answer) => return Ok(serde_json::from_str(&answer)?),
+        for response in results {
+            match response {
+                Ok(response) => return Ok(serde_json::from_str(&response)?),
                 Err(failure) => last = Some(failure),
             }
         }
         Err(last.unwrap_or_else(|| anyhow::anyhow!("no node runs")))
     }
 
-    /// Asks the admin API of another node than this one.
+    /// Runs an admin command at any node except `not`.
     pub(crate) fn admin_elsewhere(&self, not: u64, arguments: &[&str]) -> Result<Value> {
         let mut last = None;
         for id in self.ids().filter(|id| *id != not) {
             match self.cluster.admin_of(id, arguments) {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(failure) => last = Some(failure),
             }
         }
         Err(last.unwrap_or_else(|| anyhow::anyhow!("there is no other node")))
     }
 
-    /// Another node than this one.
+    /// Returns any node ID except `not`.
     pub(crate) fn another(&self, not: u64) -> Result<u64> {
         self.ids().find(|id| *id != not).context("another node")
     }
@@ -256,7 +257,7 @@ impl World {
         hash["applied"].as_u64().context("applied")
     }
 
-    /// How many participants a node serves, as the others know.
+    /// Returns the number of participants on a node, as reported by another node.
     pub(crate) fn participants_of(&self, id: u64) -> Result<u64> {
         let nodes = self.admin_elsewhere(id, &["nodes"])?;
         let nodes = nodes["nodes"].as_array().context("a list")?;
@@ -265,10 +266,10 @@ impl World {
             .context("the node's participants")
     }
 
-    /// The node in a role; where there are several or none, one of the whole cluster.
+    /// Picks a random node with `role`, or any node if none has it.
     ///
     /// # Errors
-    /// If the cluster does not say who leads.
+    /// Fails if the cluster reports no leader.
     pub(crate) fn find(&self, role: Role, chance: &mut Chance) -> Result<u64> {
         let leader = self.leader()?;
         let ids: Vec<u64> = self.ids().collect();
@@ -276,7 +277,7 @@ impl World {
             Role::Leader => vec![leader],
             Role::Standby => ids.iter().copied().filter(|id| *id != leader).collect(),
             Role::Home => {
-                let nodes = self.ask(&["nodes"])?;
+                let nodes = self.admin_any(&["nodes"])?;
                 let nodes = nodes["nodes"].as_array().context("a list")?;
                 let count = |node: &&Value| node["participants"].as_u64().unwrap_or(0);
                 let most = nodes.iter().max_by_key(count);
@@ -285,7 +286,7 @@ impl World {
                     .collect()
             }
             Role::Relay => {
-                let routes = self.ask(&["routes"])?;
+                let routes = self.admin_any(&["routes"])?;
                 let routes = routes["routes"].as_array().context("a list")?;
                 routes
                     .iter()
@@ -297,40 +298,40 @@ impl World {
         Ok(*chance.pick(if known.is_empty() { &ids } else { &known }))
     }
 
-    /// Who leads.
+    /// Waits for a Raft leader and returns its ID.
     pub(crate) fn leader(&self) -> Result<u64> {
         let mut leader = None;
         wait(Duration::from_secs(10), "the cluster has a leader", || {
-            leader = self.ask(&["status"])?["leader"].as_u64();
+            leader = self.admin_any(&["status"])?["leader"].as_u64();
             Ok(leader.is_some())
         })?;
         leader.context("a leader was found")
     }
 
-    /// What is wrong with a node's clock and disk.
+    /// Returns the shim control page for a node's clock and disk faults.
     pub(crate) fn page(&self, id: u64) -> Result<Arc<Page>> {
         self.pages.get(Self::index(id)).cloned().context("a page")
     }
 
-    /// A name for a control group of this run.
+    /// Returns a cgroup name that is unique to this run.
     pub(crate) fn group_name(&self, id: u64, what: &str) -> String {
         format!("flotilla-chaos-{}-{what}", self.names.node(id))
     }
 
-    /// Where a node's data is.
+    /// Returns a node's data folder.
     pub(crate) fn data(&self, id: u64) -> PathBuf {
         let text = std::fs::read(self.cluster.nodes[Self::index(id)].config()).unwrap_or_default();
         let config: Value = serde_json::from_slice(&text).unwrap_or_default();
         PathBuf::from(config["cluster"]["data_dir"].as_str().unwrap_or_default())
     }
 
-    /// Where a node's disk is mounted.
+    /// Returns the mount point of a node's disk.
     pub(crate) fn disk(&self, id: u64) -> Result<PathBuf> {
         ensure!(self.rack.is_some(), "the nodes have no disks of their own");
         Ok(self.data(id).parent().context("a folder")?.to_owned())
     }
 
-    /// Nothing that is not on a node's disk by now gets there.
+    /// Cuts the power of a node's disk, which discards unsynced writes.
     pub(crate) fn cut_power(&mut self, id: u64) -> Result<()> {
         let rack = self
             .rack
@@ -339,7 +340,7 @@ impl World {
         rack.disks()[Self::index(id)].cut_power()
     }
 
-    /// The power is back.
+    /// Remounts a node's disk after a power loss.
     pub(crate) fn remount(&mut self, id: u64) -> Result<()> {
         let rack = self
             .rack
@@ -348,15 +349,15 @@ impl World {
         rack.disks()[Self::index(id)].remount()
     }
 
-    /// Waits until every node reads and writes.
+    /// Waits until every node acknowledges a write.
     ///
     /// # Errors
-    /// Who does not within `limit`.
+    /// Fails if a node exits or does not recover within `limit`.
     pub(crate) fn wait_until_whole(&mut self, limit: Duration) -> Result<()> {
         let deadline = Instant::now() + limit;
         for id in self.ids() {
             let api = Api::new(&self.url(id));
-            let name = format!("pulse-{id}");
+            let name = format!("health-{id}");
             let body = json!({ "name": name, "metadata": "whole", "emptyTimeout": 7200 });
             loop {
                 let last = match api.call("CreateRoom", &name, &body) {
@@ -365,7 +366,7 @@ impl World {
                     Answer::Unknown(text) => text,
                 };
                 if !self.is_running(id) {
-                    bail!("node {id} has ended: {}", self.last_words(id));
+                    bail!("node {id} exited: {}", self.last_words(id));
                 }
                 if Instant::now() > deadline {
                     bail!("node {id} does not write again within {limit:?}: {last}");
@@ -376,16 +377,16 @@ impl World {
         Ok(())
     }
 
-    /// The state's hash at one log index on every node.
+    /// Returns a log index and every node's state hash at that index.
     ///
     /// # Errors
-    /// If a node does not get there in time.
+    /// Fails if a node does not reach the index in time.
     pub(crate) fn hashes(&self) -> Result<(u64, Vec<(u64, String)>)> {
-        // A node that was away may catch up by a snapshot, and has nothing of before that.
-        let deadline = Instant::now() + HASHES_MAX;
+        // Retry, because a node that catches up by snapshot has no earlier states.
+        let deadline = Instant::now() + HASHES_TIMEOUT;
         loop {
             match self.hashes_at_present() {
-                Err(error) if is_gone(&error) && Instant::now() < deadline => {}
+                Err(error) if is_compacted(&error) && Instant::now() < deadline => {}
                 hashes => return hashes,
             }
         }
@@ -412,7 +413,7 @@ impl World {
         Ok((target, hashes))
     }
 
-    /// Whether no fault is left in force.
+    /// Describes the faults that are still active after healing.
     pub(crate) fn leftovers(&mut self) -> Result<Vec<String>> {
         let mut found = Vec::new();
         if !self.control.is_calm() {
@@ -420,10 +421,10 @@ impl World {
         }
         for id in self.ids() {
             if !self.page(id)?.is_calm()? {
-                found.push(format!("node {id}'s clock or disk is still wrong"));
+                found.push(format!("node {id}'s clock or disk fault is still active"));
             }
             if !self.is_running(id) {
-                found.push(format!("node {id} does not run"));
+                found.push(format!("node {id} is not running"));
             }
         }
         Ok(found)
@@ -438,7 +439,7 @@ impl World {
         Ok(())
     }
 
-    /// Lines of the nodes' logs that speak of a panic.
+    /// Returns the node log lines that report a panic.
     pub(crate) fn panics(&self) -> Vec<String> {
         let nodes = self.cluster.nodes.iter();
         nodes
@@ -452,27 +453,27 @@ impl World {
             .collect()
     }
 
-    /// What the nodes have logged that a human must look at, each kind once with how often.
+    /// Returns each distinct error in the node logs, with its count.
     pub(crate) fn errors(&self) -> Vec<(String, usize)> {
         let mut found: std::collections::BTreeMap<String, usize> =
             std::collections::BTreeMap::new();
         for node in &self.cluster.nodes {
             for line in node.log().lines() {
-                let Some((_, told)) = line.split_once(" ERROR ") else {
+                let Some((_, text)) = line.split_once(" ERROR ") else {
                     continue;
                 };
-                // Without the fields, which differ.
-                let told: String = told.chars().take(140).collect();
-                let told = told.split(" error=").next().unwrap_or_default();
+                // Strip the variable fields, so that equal errors are grouped.
+                let text: String = text.chars().take(140).collect();
+                let text = text.split(" error=").next().unwrap_or_default();
                 *found
-                    .entry(format!("node {}: {told}", node.id))
+                    .entry(format!("node {}: {text}", node.id))
                     .or_default() += 1;
             }
         }
         found.into_iter().collect()
     }
 
-    /// Stops every node in peace.
+    /// Stops all nodes gracefully.
     pub(crate) fn stop(self) -> Result<()> {
         let Self { cluster, .. } = self;
         cluster.stop()

@@ -13,9 +13,10 @@ use anyhow::{Context, Result, bail, ensure};
 use super::packet::{Datagram, Hardware};
 use crate::lab::Names;
 
-/// Bytes kept of each packet: sound and reports whole, pictures by their beginning and their length.
-const KEPT: usize = 400;
-/// No packet on this bridge is longer; a record that says so means a damaged file.
+/// Snapshot length in bytes. It covers whole audio and RTCP packets, and the start of video
+/// packets.
+const SNAPLEN: usize = 400;
+/// Maximum record length. A longer record indicates a corrupt file.
 const RECORD_MAX: usize = 256 * 1024;
 
 /// A running capture.
@@ -25,16 +26,16 @@ pub(crate) struct Capture {
 }
 
 impl Capture {
-    /// Captures what goes out of the bridge's ports from or to clients; returns once it runs.
+    /// Starts capturing the clients' UDP traffic on the bridge. Returns once tcpdump is running.
     pub(crate) fn start(names: Names, file: &Path) -> Result<Self> {
-        let kept = KEPT.to_string();
-        // Outgoing only, or every packet would be there once for each port it passes. Between nodes
-        // run relays, which have keys of their own: not of interest here.
+        let snaplen = SNAPLEN.to_string();
+        // Capture outgoing packets only, or each would appear once per port. Exclude relay traffic
+        // between nodes, which uses separate keys.
         let filter = "udp and not (src net 10.79.0.0/29 and dst net 10.79.0.0/29)";
         let mut process = Command::new("ip")
             .args(["netns", "exec", &names.switch(), "tcpdump"])
             .args(["-i", "any", "-Q", "out", "-n", "-p", "-U", "-Z", "root"])
-            .args(["-B", "16384", "-s", &kept, "-w"])
+            .args(["-B", "16384", "-s", &snaplen, "-w"])
             .arg(file)
             .arg(filter)
             .stdin(Stdio::null())
@@ -54,7 +55,7 @@ impl Capture {
         })
     }
 
-    /// Ends it and waits until the file is whole.
+    /// Stops tcpdump and returns the path of the complete file.
     pub(crate) fn stop(mut self) -> Result<PathBuf> {
         let pid = self.process.id().to_string();
         Command::new("kill").args(["-INT", &pid]).status()?;
@@ -78,17 +79,17 @@ pub(crate) struct Reader<R> {
 }
 
 impl Reader<BufReader<File>> {
-    /// Of a file.
+    /// Opens a pcap file.
     pub(crate) fn open(file: &Path) -> Result<Self> {
         Self::new(BufReader::new(File::open(file)?))
     }
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the file's header.
+    /// Reads the pcap header.
     ///
     /// # Errors
-    /// If it is no pcap of link type LINUX_SLL2.
+    /// Fails unless the source is a pcap of link type LINUX_SLL2.
     pub(crate) fn new(mut source: R) -> Result<Self> {
         let mut header = [0; 24];
         source.read_exact(&mut header).context("a pcap header")?;
@@ -119,11 +120,11 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// The next UDP datagram over IPv4; others are passed over. `None` at the end, also where the
-    /// last record was cut short.
+    /// Returns the next IPv4 UDP datagram, skipping other packets. Returns `None` at the end or at
+    /// a truncated record.
     ///
     /// # Errors
-    /// If a record cannot be one.
+    /// Fails if a record's length is implausible.
     pub(crate) fn next(&mut self) -> Result<Option<Datagram>> {
         loop {
             let mut header = [0; 16];
@@ -177,7 +178,7 @@ fn parse(at: f64, bytes: &[u8]) -> Option<Datagram> {
 mod tests {
     use super::*;
 
-    /// One UDP datagram as tcpdump writes it.
+    /// Builds a pcap file with one UDP datagram.
     pub(crate) fn file(payload: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for number in [0xa1b2_c3d4_u32, 0x0004_0002, 0, 0, 400, 276] {
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datagram_is_read_with_its_ends() -> Result<()> {
+    fn reader_parses_addresses_payload_and_timestamp() -> Result<()> {
         let bytes = file(&[1, 2, 3]);
         let mut reader = Reader::new(&bytes[..])?;
         let datagram = reader.next()?.context("one datagram")?;
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_ends_within_a_record_ends_there() -> Result<()> {
+    fn truncated_record_is_treated_as_end_of_file() -> Result<()> {
         let bytes = file(&[1, 2, 3]);
         for length in 24..bytes.len() {
             assert!(Reader::new(&bytes[..length])?.next()?.is_none());

@@ -1,11 +1,11 @@
-//! What a datagram between a node and a client is, as far as it can be told without keys:
-//! STUN (RFC 8489), DTLS records (RFC 6347), SRTP and SRTCP (RFC 3711, 7714), told apart as in RFC 7983.
+//! Classifies datagrams without keys, as in RFC 7983: STUN (RFC 8489), DTLS (RFC 6347), and SRTP or
+//! SRTCP (RFC 3711, 7714).
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddrV4;
 
-/// Address of the sender's network interface: tells nodes apart that use one IP address in turn.
+/// The sender's MAC address. It distinguishes nodes that hold the same floating IP in turn.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(crate) struct Hardware(pub(crate) [u8; 6]);
 
@@ -17,14 +17,14 @@ pub(crate) struct Datagram {
     pub(crate) hardware: Hardware,
     pub(crate) from: SocketAddrV4,
     pub(crate) to: SocketAddrV4,
-    /// Bytes of payload that were sent.
+    /// Original payload length in bytes.
     pub(crate) length: usize,
-    /// Those that were kept.
+    /// The captured payload, which may be truncated.
     pub(crate) payload: Vec<u8>,
 }
 
 impl fmt::Display for Datagram {
-    /// Time, source, last byte of the sender's interface, destination and meaning.
+    /// Formats time, source, last MAC byte, destination and packet kind.
     fn fmt(&self, line: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { at, from, to, .. } = self;
         let (interface, meaning) = (self.hardware.0[5], self.meaning());
@@ -32,34 +32,36 @@ impl fmt::Display for Datagram {
     }
 }
 
-/// A binding request of a client.
+/// A client's STUN binding request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Check {
     pub(crate) transaction: [u8; 12],
-    /// The node's user fragment, which names the ICE session: first part of USERNAME (RFC 8445 §7.2.2).
+    /// The node's ufrag, which identifies the ICE session. It is the first part of USERNAME (RFC
+    /// 8445 §7.2.2).
     pub(crate) session: String,
 }
 
-/// What it is.
+/// A datagram's protocol and cleartext header fields.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Meaning {
     /// A STUN request.
     Check(Check),
-    /// A success response to the request of this transaction.
+    /// A STUN success response, with its transaction ID.
     Answer([u8; 12]),
     /// The start of a DTLS handshake, with the client's random.
     Hello([u8; 32]),
-    /// A protected media packet.
+    /// An SRTP packet.
     Rtp { ssrc: u32, sequence: u16 },
-    /// A protected report; the index stands in its last four bytes. Absent if those were not kept.
+    /// An SRTCP packet. The index is in its last four bytes, so it is `None` if the capture is
+    /// truncated.
     Rtcp { ssrc: u32, index: Option<u32> },
-    /// Any other DTLS record; with its number, if it is protected (RFC 6347 §4.1).
+    /// Any other DTLS record, with its sequence number if it is encrypted (RFC 6347 §4.1).
     Dtls(Option<u64>),
-    /// Anything else.
+    /// An unrecognized datagram.
     Other,
 }
 
-/// The number of a protected record within its epoch.
+/// Returns the sequence number of an encrypted DTLS record.
 fn record(bytes: &[u8]) -> Option<u64> {
     let (epoch, number) = bytes.get(3..11)?.split_first_chunk::<2>()?;
     let number = number
@@ -69,12 +71,12 @@ fn record(bytes: &[u8]) -> Option<u64> {
 }
 
 impl Datagram {
-    /// Tells what it is.
+    /// Classifies the datagram.
     pub(crate) fn meaning(&self) -> Meaning {
         self.parse().unwrap_or(Meaning::Other)
     }
 
-    /// A digest of what was kept and of the length: differs where packets differ.
+    /// Hashes the captured payload and the original length.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         (self.length, &self.payload).hash(&mut hasher);
@@ -95,7 +97,7 @@ impl Datagram {
                     let last = bytes.len().checked_sub(4).filter(|_| whole);
                     let index = last
                         .and_then(number)
-                        // The highest bit says that it is encrypted.
+                        // Mask the E (encrypted) flag.
                         .map(|word| word & 0x7fff_ffff);
                     return Some(Meaning::Rtcp {
                         ssrc: number(4)?,
@@ -112,7 +114,7 @@ impl Datagram {
     }
 }
 
-/// A binding request, or a success response to one (RFC 8489 §5).
+/// Parses a STUN binding request or success response (RFC 8489 §5).
 fn stun_message(bytes: &[u8]) -> Option<Meaning> {
     const REQUEST: [u8; 2] = [0, 1];
     const SUCCESS: [u8; 2] = [1, 1];
@@ -143,7 +145,7 @@ fn stun_message(bytes: &[u8]) -> Option<Meaning> {
     None
 }
 
-/// A ClientHello that is not a later fragment.
+/// Parses the first fragment of a DTLS ClientHello.
 fn hello(bytes: &[u8]) -> Option<Meaning> {
     const HANDSHAKE: u8 = 22;
     const CLIENT_HELLO: u8 = 1;
@@ -159,7 +161,7 @@ fn hello(bytes: &[u8]) -> Option<Meaning> {
 pub(crate) mod tests {
     use super::*;
 
-    /// A datagram between a node and a client of the lab, in the given direction.
+    /// Builds a datagram between a node and a client. `down` means towards the client.
     pub(crate) fn datagram(at: f64, node: u8, port: u16, down: bool, payload: Vec<u8>) -> Datagram {
         let node_end = SocketAddrV4::new([10, 79, 0, node].into(), 7882);
         let client_end = SocketAddrV4::new([10, 79, 0, 101].into(), port);
@@ -226,7 +228,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn each_kind_is_told() {
+    fn classifies_stun_dtls_srtp_and_srtcp() {
         let check = Check {
             transaction: [3; 12],
             session: "abc".to_owned(),
@@ -255,7 +257,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_index_of_a_report_that_was_cut_is_unknown() {
+    fn truncated_srtcp_packet_has_no_index() {
         let mut cut = datagram(0.0, 1, 1, true, rtcp(7, 99, &[1; 20]));
         cut.payload.truncate(16);
         assert_eq!(
@@ -268,7 +270,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn no_beginning_of_a_packet_upsets_it() {
+    fn truncated_packets_do_not_panic() {
         for whole in [
             stun("abc:defg", 3),
             answer(3),

@@ -1,25 +1,25 @@
-//! The two promises of a takeover, checked packet by packet in the order of the wire.
+//! Checks two takeover invariants on captured packets, in capture order.
 //!
-//! **One index, one packet.** A key generation begins with a DTLS handshake of a client's address. An
-//! address that sends no handshake belongs to a session that came with its keys: it continues the
-//! generation in which a media stream of its was last seen (reports do not tell: servers may use one
-//! SSRC for all of theirs). If no stream of its was seen before, as after a move to another address with
-//! new SSRCs, its generation is not known: media of a client's unknown generations is checked as if they
-//! were one, reports as if each address had its own. Within a generation no SSRC may have two different
-//! packets of one index (RFC 3711 §9.1); indices of media are estimated as a receiver does it (§3.3.1).
+//! **No SRTP index reuse.** Within a key generation, an SSRC must not have two different packets
+//! with one index (RFC 3711 §9.1). RTP indices are estimated as by a receiver (§3.3.1).
 //!
-//! **No older home after a newer one.** A node that sends protected packets to a client holds it until
-//! another one does. It may send again only in an ICE session that the client began with it afterwards: one that the
-//! node has answered in. A client that restarts ICE asks its former node in the new one too, which that one does not know.
+//! A DTLS handshake starts a generation. A client address without a handshake inherits the
+//! generation in which one of its RTP streams was last seen. RTCP is not used for this, because a
+//! server may send all its reports under one SSRC. If all streams are new, the generation is
+//! unknown. RTP is then checked per client, and RTCP per address.
 //!
-//! A node that lends a client's path sends what the newer home has protected, which begins a step beyond all
-//! that the node sent itself ([`LENT_STEP`]): such packets are the newer home's, by whichever interface
-//! they come. It passes on the client's checks as well, so that both nodes answer in one ICE session, which brings the
-//! client to the first of them only.
+//! **No previous home after a new home.** A node that sends protected packets to a client is its
+//! home until another node does so. It may send again only after responding in an ICE session that
+//! the client began later. A request alone is not enough, because an ICE restart also sends checks
+//! to the previous home.
 //!
-//! An address that moves brings a client back to an earlier node within one ICE session: that node is the
-//! newer home then if it begins a step beyond everything that anybody has sent. Its reports may come first, under
-//! an SSRC of its own: reports of an SSRC that nobody had used say nothing of whose the client is.
+//! A previous home may proxy the new home's packets. They are recognized by an index jump
+//! ([`INDEX_JUMP`]) and attributed to the new home. The proxy also forwards ICE checks, so both
+//! nodes respond in one session. Only the first responder becomes the home.
+//!
+//! A floating IP can return a client to a previous home within one ICE session. That node becomes
+//! the home if its index jumps beyond all earlier packets. Its RTCP may arrive first under a new
+//! SSRC, so such RTCP does not change the home.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -29,46 +29,46 @@ use serde::Serialize;
 
 use super::packet::{Check, Datagram, Hardware, Meaning};
 
-/// Of each kind of breach so many are described; the rest is counted.
-const TOLD_MAX: usize = 20;
+/// Maximum number of descriptions per list. Further findings are only counted.
+const LISTED_MAX: usize = 20;
 
-/// So many of the latest turns of a client's life are told with a breach.
-const TRAIL: usize = 12;
+/// Number of a client's recent events that are printed with a violation.
+const TRACE_LENGTH: usize = 12;
 
-/// A newer home begins 2^13 indices beyond the older one's media, and further beyond its reports; half of
-/// that tells whose packet one is. Losses do not come to that much at once.
-const LENT_STEP: u64 = 1 << 12;
+/// Index jump that identifies a new home's packets. A new home skips 2^13 SRTP indices, and more
+/// for SRTCP. Half of that still exceeds any loss burst.
+const INDEX_JUMP: u64 = 1 << 12;
 
-/// The same for DTLS records, of which a newer home leaves out 2^24.
-const RECORD_STEP: u64 = 1 << 23;
+/// DTLS sequence number jump that identifies a new home, which skips 2^24 records.
+const RECORD_JUMP: u64 = 1 << 23;
 
-/// What the captures of a run showed.
+/// Results of the wire checker.
 #[derive(Clone, Default, Debug, Serialize)]
 pub(crate) struct Findings {
     /// Protected packets from nodes to clients.
     pub(crate) packets: u64,
-    /// Handshakes seen, so key generations.
+    /// Number of DTLS handshakes. Each starts a key generation.
     pub(crate) generations: u64,
-    /// Addresses that continued a generation without a handshake: sessions that moved with their keys.
+    /// Number of client addresses that inherited keys without a handshake.
     pub(crate) continued: u64,
-    /// The first of them, in words.
-    pub(crate) continuations: Vec<String>,
-    /// Packets of addresses whose generation is not known: checked with the others of their client.
+    /// Descriptions of the first addresses that inherited keys.
+    pub(crate) inherited_keys: Vec<String>,
+    /// Number of packets with an unknown key generation.
     pub(crate) unattributed: u64,
-    /// Reports too long to be kept whole; their index is not known.
+    /// Number of truncated SRTCP packets, whose index is unknown.
     pub(crate) unreadable: u64,
-    /// Packets of a newer home that came by a path that the older one lends.
+    /// Number of packets that a previous home proxied for the new home.
     pub(crate) lent: u64,
     /// Changes of the node that serves a client.
     pub(crate) moves: u64,
     pub(crate) index_reused: u64,
     pub(crate) older_after_newer: u64,
-    /// The first of them, in words.
-    pub(crate) told: Vec<String>,
+    /// Descriptions of the first violations.
+    pub(crate) violations: Vec<String>,
 }
 
 impl Findings {
-    /// Whether both promises held.
+    /// Returns true if no index was reused and no previous home sent after a new one.
     pub(crate) fn hold(&self) -> bool {
         self.index_reused == 0 && self.older_after_newer == 0
     }
@@ -77,17 +77,17 @@ impl Findings {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Generation(usize);
 
-/// Media and reports of one SSRC have indices of their own.
+/// An index space. SRTP and SRTCP of one SSRC count separately.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Stream {
     Rtp(u32),
     Rtcp(u32),
 }
 
-/// Which node holds a client.
-struct Tenure {
+/// A client's current home node.
+struct Home {
     node: Hardware,
-    /// Number of the datagram that began it.
+    /// Number of the datagram with which the node became the home.
     since: u64,
 }
 
@@ -95,55 +95,56 @@ struct Tenure {
 struct Sessions {
     known: HashSet<String>,
     newest: String,
-    /// Number of the client's check that began the newest.
+    /// Datagram number of the ICE check that began the newest session.
     begun: u64,
 }
 
-/// Feeds on datagrams in order.
+/// The wire checker's state. It consumes datagrams in capture order.
 pub(crate) struct Proof {
     is_node: fn(Ipv4Addr) -> bool,
     findings: Findings,
     datagrams: u64,
-    /// Generation of a client's address and the handshake that began it.
+    /// Key generation of each client address, with the ClientHello random that began it.
     generations: HashMap<SocketAddrV4, (Generation, Option<[u8; 32]>)>,
-    /// Stands for those of a client that are not known.
+    /// Placeholder generation for each client's RTP under unknown keys.
     unknown: HashMap<Ipv4Addr, Generation>,
     unknown_reports: HashMap<SocketAddrV4, Generation>,
-    /// How many there are, known or not.
+    /// Number of key generations, including placeholders.
     count: usize,
-    /// Where a stream to a client was last seen.
+    /// The key generation in which each stream to a client was last seen.
     last_seen: HashMap<(Ipv4Addr, Stream), Generation>,
     /// Highest index of a stream.
     highest: HashMap<(Generation, Stream), u64>,
-    /// Digest of each index.
+    /// Digest of the packet sent with each index.
     digests: HashMap<(Generation, Stream, u64), u64>,
-    /// Checks of clients that were not answered: their sessions, and when they came.
+    /// ICE checks without a response yet, with their session and datagram number.
     unanswered: HashMap<(SocketAddrV4, [u8; 12]), (String, u64)>,
     /// The ICE sessions between a client's and a node's address.
     sessions: HashMap<(SocketAddrV4, SocketAddrV4), Sessions>,
-    /// Nodes that have answered in a session, in turn.
+    /// The nodes that responded in each ICE session, in order.
     answered: HashMap<(Ipv4Addr, String), Vec<Hardware>>,
-    tenures: HashMap<Ipv4Addr, (Tenure, Vec<Hardware>)>,
-    /// Highest index that a node sent of a stream itself, and the first that it passed on.
-    reach: HashMap<(Hardware, Generation, Stream), Reach>,
-    /// Highest DTLS record to a client's address.
+    homes: HashMap<Ipv4Addr, (Home, Vec<Hardware>)>,
+    /// Per node and stream, the highest index that the node sent itself and the first that it
+    /// proxied.
+    sent: HashMap<(Hardware, Generation, Stream), SentRange>,
+    /// Highest DTLS sequence number sent to each client address.
     records: HashMap<SocketAddrV4, u64>,
-    /// Streams of reports by the node that sent them first.
-    newcomers: HashSet<(Hardware, Generation, Stream)>,
-    /// By which nodes paths to a client are lent, since which datagram.
-    lenders: HashMap<(Hardware, Ipv4Addr), u64>,
-    /// What happened last to a client, and whether it was told since.
-    trails: HashMap<Ipv4Addr, (VecDeque<String>, bool)>,
+    /// RTCP streams, each with the node that first sent it.
+    first_reporters: HashSet<(Hardware, Generation, Stream)>,
+    /// The datagram number from which a node proxies a client's path.
+    proxies: HashMap<(Hardware, Ipv4Addr), u64>,
+    /// Each client's recent events, and whether they have been reported.
+    traces: HashMap<Ipv4Addr, (VecDeque<String>, bool)>,
 }
 
 #[derive(Default)]
-struct Reach {
+struct SentRange {
     own: u64,
-    lent_from: Option<u64>,
+    proxied_from: Option<u64>,
 }
 
 impl Proof {
-    /// `is_node` tells the addresses of nodes from those of clients.
+    /// Creates a checker. `is_node` distinguishes node addresses from client addresses.
     pub(crate) fn new(is_node: fn(Ipv4Addr) -> bool) -> Self {
         Self {
             is_node,
@@ -159,22 +160,22 @@ impl Proof {
             unanswered: HashMap::new(),
             sessions: HashMap::new(),
             answered: HashMap::new(),
-            tenures: HashMap::new(),
-            reach: HashMap::new(),
+            homes: HashMap::new(),
+            sent: HashMap::new(),
             records: HashMap::new(),
-            newcomers: HashSet::new(),
-            lenders: HashMap::new(),
-            trails: HashMap::new(),
+            first_reporters: HashSet::new(),
+            proxies: HashMap::new(),
+            traces: HashMap::new(),
         }
     }
 
-    /// What was found.
+    /// Returns the results.
     pub(crate) fn findings(self) -> Findings {
         self.findings
     }
 
-    /// Takes the next datagram.
-    pub(crate) fn take(&mut self, datagram: &Datagram) {
+    /// Processes the next captured datagram.
+    pub(crate) fn handle(&mut self, datagram: &Datagram) {
         self.datagrams += 1;
         let down = (self.is_node)(*datagram.from.ip());
         match (datagram.meaning(), down) {
@@ -189,17 +190,17 @@ impl Proof {
     }
 
     fn record(&mut self, datagram: &Datagram, record: Option<u64>) {
-        let lends = (datagram.hardware, *datagram.to.ip());
+        let path = (datagram.hardware, *datagram.to.ip());
         if let Some(record) = record {
             let highest = self.records.entry(datagram.to).or_insert(record);
-            let is_step = record >= *highest + RECORD_STEP;
+            let is_jump = record >= *highest + RECORD_JUMP;
             *highest = (*highest).max(record);
-            if is_step && !self.begins(datagram) {
-                self.lenders.entry(lends).or_insert(self.datagrams);
+            if is_jump && !self.takes_over(datagram) {
+                self.proxies.entry(path).or_insert(self.datagrams);
             }
         }
-        if !self.passes_on(datagram) {
-            self.held_by(datagram);
+        if !self.is_proxy(datagram) {
+            self.check_sender(datagram);
         }
     }
 
@@ -222,7 +223,7 @@ impl Proof {
         if sessions.known.insert(session.clone()) {
             sessions.begun = asked;
             sessions.newest.clone_from(&session);
-            self.turn(datagram, &format!("answers in session {session}"));
+            self.trace_event(datagram, &format!("answers in session {session}"));
         }
     }
 
@@ -248,16 +249,16 @@ impl Proof {
         let generation = self.generation(datagram, stream);
         let highest = self.highest.get(&(generation, stream));
         let index = highest.map_or(u64::from(sequence), |highest| estimate(*highest, sequence));
-        if !self.is_lent(datagram, generation, stream, index) {
-            self.held_by(datagram);
+        if !self.is_proxied(datagram, generation, stream, index) {
+            self.check_sender(datagram);
         }
-        self.note(generation, stream, index, datagram);
+        self.check_index(generation, stream, index, datagram);
     }
 
     fn report(&mut self, datagram: &Datagram, ssrc: u32, index: Option<u32>) {
         self.findings.packets += 1;
         let Some(index) = index else {
-            self.held_by(datagram);
+            self.check_sender(datagram);
             self.findings.unreadable += 1;
             return;
         };
@@ -265,18 +266,18 @@ impl Proof {
         let generation = self.generation(datagram, stream);
         let key = (datagram.hardware, generation, stream);
         if !self.highest.contains_key(&(generation, stream)) {
-            self.newcomers.insert(key);
+            self.first_reporters.insert(key);
         }
-        if !self.is_lent(datagram, generation, stream, index.into())
-            && !self.newcomers.contains(&key)
+        if !self.is_proxied(datagram, generation, stream, index.into())
+            && !self.first_reporters.contains(&key)
         {
-            self.held_by(datagram);
+            self.check_sender(datagram);
         }
-        self.note(generation, stream, u64::from(index), datagram);
+        self.check_index(generation, stream, u64::from(index), datagram);
     }
 
-    /// Whether the sender passes on what a newer home has protected.
-    fn is_lent(
+    /// Returns true if the sender is proxying this packet for a new home.
+    fn is_proxied(
         &mut self,
         datagram: &Datagram,
         generation: Generation,
@@ -285,52 +286,52 @@ impl Proof {
     ) -> bool {
         let client = *datagram.to.ip();
         let highest = self.highest.entry((generation, stream)).or_insert(index);
-        let is_step = index >= *highest + LENT_STEP;
+        let is_jump = index >= *highest + INDEX_JUMP;
         *highest = (*highest).max(index);
-        let lends = (datagram.hardware, client);
+        let path = (datagram.hardware, client);
         let key = (datagram.hardware, generation, stream);
-        let own = Reach {
+        let own = SentRange {
             own: index,
-            lent_from: None,
+            proxied_from: None,
         };
-        if is_step && self.begins(datagram) {
-            self.reach.insert(key, own);
+        if is_jump && self.takes_over(datagram) {
+            self.sent.insert(key, own);
             return false;
         }
-        if let Some(since) = self.lenders.get(&lends)
-            && self.is_back(datagram, *since)
+        if let Some(since) = self.proxies.get(&path)
+            && self.has_returned(datagram, *since)
         {
-            // The client is back at the node.
-            self.lenders.remove(&lends);
+            // The proxy has become the client's home again.
+            self.proxies.remove(&path);
             let of_client = |known: &(Hardware, Generation, Stream)| {
-                known.0 != lends.0 || known.1 != generation
+                known.0 != path.0 || known.1 != generation
             };
-            self.reach.retain(|known, _| of_client(known));
+            self.sent.retain(|known, _| of_client(known));
         }
-        // A stream that the lender had not begun is not its own.
-        let is_new_of_lender = !self.reach.contains_key(&key) && self.passes_on(datagram);
-        let is_lent = match self.reach.get_mut(&key) {
-            None if is_new_of_lender => true,
+        // A stream that starts while the node is proxying belongs to the new home.
+        let is_new_at_proxy = !self.sent.contains_key(&key) && self.is_proxy(datagram);
+        let is_proxied = match self.sent.get_mut(&key) {
+            None if is_new_at_proxy => true,
             None => {
-                self.reach.insert(key, own);
+                self.sent.insert(key, own);
                 false
             }
-            Some(Reach { lent_from, .. }) if lent_from.is_some_and(|from| index >= from) => true,
-            Some(reach) if index >= reach.own + LENT_STEP => {
-                reach.lent_from = Some(index.saturating_sub(LENT_STEP / 2));
-                self.lenders.entry(lends).or_insert(self.datagrams);
+            Some(SentRange { proxied_from, .. }) if proxied_from.is_some_and(|from| index >= from) => true,
+            Some(sent) if index >= sent.own + INDEX_JUMP => {
+                sent.proxied_from = Some(index.saturating_sub(INDEX_JUMP / 2));
+                self.proxies.entry(path).or_insert(self.datagrams);
                 true
             }
-            Some(reach) => {
-                reach.own = reach.own.max(index);
+            Some(sent) => {
+                sent.own = sent.own.max(index);
                 false
             }
         };
-        self.findings.lent += u64::from(is_lent);
-        is_lent
+        self.findings.lent += u64::from(is_proxied);
+        is_proxied
     }
 
-    /// The generation of a packet to a client.
+    /// Returns the key generation of a packet to a client.
     fn generation(&mut self, datagram: &Datagram, stream: Stream) -> Generation {
         let client = datagram.to;
         let at_address = self.generations.get(&client).copied();
@@ -346,7 +347,7 @@ impl Proof {
                 match seen.filter(|seen| Some(*seen) != unknown) {
                     Some(seen) => {
                         if continued.is_none() {
-                            self.go_on(datagram, stream, seen);
+                            self.inherit_keys(datagram, stream, seen);
                         }
                         Some(seen)
                     }
@@ -359,151 +360,154 @@ impl Proof {
         let generation = generation.unwrap_or_else(|| {
             self.findings.unattributed += 1;
             let fresh = Generation(self.count + 1);
-            let stands_for = match stream {
+            let placeholder = match stream {
                 Stream::Rtp(_) => *self.unknown.entry(*client.ip()).or_insert(fresh),
                 Stream::Rtcp(_) => *self.unknown_reports.entry(client).or_insert(fresh),
             };
-            self.count = self.count.max(stands_for.0);
-            stands_for
+            self.count = self.count.max(placeholder.0);
+            placeholder
         });
         self.last_seen.insert((*client.ip(), stream), generation);
         generation
     }
 
-    /// An address continues a generation without a handshake.
-    fn go_on(&mut self, datagram: &Datagram, stream: Stream, generation: Generation) {
+    /// Records that a client address inherits a key generation without a handshake.
+    fn inherit_keys(&mut self, datagram: &Datagram, stream: Stream, generation: Generation) {
         self.findings.continued += 1;
-        if self.findings.continuations.len() < TOLD_MAX {
+        if self.findings.inherited_keys.len() < LISTED_MAX {
             let (at, from, client) = (datagram.at, datagram.from, datagram.to);
             let told = format!(
                 "{at:.3} {from} -> {client}: {stream:?} of key {}",
                 generation.0
             );
-            self.findings.continuations.push(told);
+            self.findings.inherited_keys.push(told);
         }
         self.generations.insert(datagram.to, (generation, None));
     }
 
-    fn note(&mut self, generation: Generation, stream: Stream, index: u64, datagram: &Datagram) {
+    fn check_index(&mut self, generation: Generation, stream: Stream, index: u64, datagram: &Datagram) {
         let digest = datagram.digest();
         let before = self.digests.insert((generation, stream, index), digest);
         if before.is_some_and(|before| before != digest) {
             self.findings.index_reused += 1;
-            self.tell(format!(
+            self.add_violation(format!(
                 "{:.3} {} -> {}: {stream:?} index {index} protects a second packet",
                 datagram.at, datagram.from, datagram.to
             ));
         }
     }
 
-    /// A newer home begins; whether that is on an interface of its own, not by way of the present home.
-    fn begins(&mut self, datagram: &Datagram) -> bool {
-        let tenure = self.tenures.get(datagram.to.ip());
-        let begins = tenure.is_some_and(|(tenure, _)| tenure.node != datagram.hardware);
-        if begins {
-            self.comes(datagram);
+    /// Handles an index jump. If the sender is not the current home, makes it the home and returns
+    /// true.
+    fn takes_over(&mut self, datagram: &Datagram) -> bool {
+        let home = self.homes.get(datagram.to.ip());
+        let takes_over = home.is_some_and(|(home, _)| home.node != datagram.hardware);
+        if takes_over {
+            self.set_home(datagram);
         }
-        begins
+        takes_over
     }
 
-    /// The client is the sender's from here on.
-    fn comes(&mut self, datagram: &Datagram) {
+    /// Makes the sender the client's home.
+    fn set_home(&mut self, datagram: &Datagram) {
         let (client, node) = (*datagram.to.ip(), datagram.hardware);
         let since = self.datagrams;
-        let tenure = Tenure { node, since };
-        match self.tenures.entry(client) {
+        let home = Home { node, since };
+        match self.homes.entry(client) {
             Entry::Vacant(first) => {
-                first.insert((tenure, Vec::new()));
+                first.insert((home, Vec::new()));
             }
             Entry::Occupied(mut known) => {
                 let (present, earlier) = known.get_mut();
-                let before = std::mem::replace(present, tenure);
+                let before = std::mem::replace(present, home);
                 if !earlier.contains(&before.node) {
                     earlier.push(before.node);
                 }
                 self.findings.moves += 1;
             }
         }
-        self.turn(datagram, &format!("serves, by {:?}", datagram.meaning()));
+        self.trace_event(datagram, &format!("serves, by {:?}", datagram.meaning()));
     }
 
-    /// Notes a turn in a client's life.
-    fn turn(&mut self, datagram: &Datagram, what: &str) {
-        let (trail, told) = self.trails.entry(*datagram.to.ip()).or_default();
-        if trail.len() == TRAIL {
-            trail.pop_front();
+    /// Adds an event to the client's trace.
+    fn trace_event(&mut self, datagram: &Datagram, what: &str) {
+        let (trace, reported) = self.traces.entry(*datagram.to.ip()).or_default();
+        if trace.len() == TRACE_LENGTH {
+            trace.pop_front();
         }
         let node = datagram.hardware.0[5];
-        trail.push_back(format!(
+        trace.push_back(format!(
             "{:.3} {} ({node}) to port {} {what}",
             datagram.at,
             datagram.from,
             datagram.to.port()
         ));
-        *told = false;
+        *reported = false;
     }
 
-    /// Whether the client has come to the sender after datagram `since`: by a session that is not the one by which
-    /// another node holds it.
-    fn is_back(&self, datagram: &Datagram, since: u64) -> bool {
+    /// Returns true if the client began an ICE session with the sender after datagram `since`, and
+    /// the current home did not respond first.
+    fn has_returned(&self, datagram: &Datagram, since: u64) -> bool {
         let session = self.sessions.get(&(datagram.to, datagram.from));
         session.is_some_and(|session| session.begun > since) && !self.answered_later(datagram)
     }
 
-    /// Whether the sender has answered in its client's newest session, and only after the node that holds the client.
+    /// Returns true if the sender responded in the client's newest ICE session after the current
+    /// home did.
     fn answered_later(&self, datagram: &Datagram) -> bool {
         let client = *datagram.to.ip();
         let later = || {
-            let (tenure, _) = self.tenures.get(&client)?;
+            let (home, _) = self.homes.get(&client)?;
             let session = self.sessions.get(&(datagram.to, datagram.from))?;
             let nodes = self.answered.get(&(client, session.newest.clone()))?;
-            let place = |node| nodes.iter().position(|answered| *answered == node);
-            Some(place(datagram.hardware)? > place(tenure.node)?)
+            let rank = |node| nodes.iter().position(|answered| *answered == node);
+            Some(rank(datagram.hardware)? > rank(home.node)?)
         };
         later().unwrap_or(false)
     }
 
-    /// Whether the sender lends its path to the client. Who has answered only after the node that holds the client, in the
-    /// same session, does.
-    fn passes_on(&mut self, datagram: &Datagram) -> bool {
-        let lends = (datagram.hardware, *datagram.to.ip());
-        if self.lenders.contains_key(&lends) {
+    /// Returns true if the sender proxies the client's path. Responding after the current home in
+    /// the same ICE session marks a proxy.
+    fn is_proxy(&mut self, datagram: &Datagram) -> bool {
+        let path = (datagram.hardware, *datagram.to.ip());
+        if self.proxies.contains_key(&path) {
             return true;
         }
-        let passes_on = self.answered_later(datagram);
-        if passes_on {
-            self.lenders.insert(lends, self.datagrams);
-            self.turn(datagram, "passes on what another node sends");
+        let is_proxy = self.answered_later(datagram);
+        if is_proxy {
+            self.proxies.insert(path, self.datagrams);
+            self.trace_event(datagram, "proxies for another node");
         }
-        passes_on
+        is_proxy
     }
 
-    /// Whose the client is, and whether the sender may still send.
-    fn held_by(&mut self, datagram: &Datagram) {
+    /// Records a violation if the sender is a previous home that the client has not returned to.
+    /// Otherwise the sender is the home.
+    fn check_sender(&mut self, datagram: &Datagram) {
         let client = *datagram.to.ip();
-        if let Some((tenure, earlier)) = self.tenures.get(&client) {
-            if tenure.node == datagram.hardware {
+        if let Some((home, earlier)) = self.homes.get(&client) {
+            if home.node == datagram.hardware {
                 return;
             }
-            if earlier.contains(&datagram.hardware) && !self.is_back(datagram, tenure.since) {
-                self.older(datagram);
+            if earlier.contains(&datagram.hardware) && !self.has_returned(datagram, home.since) {
+                self.report_stale_home(datagram);
                 return;
             }
         }
-        self.comes(datagram);
+        self.set_home(datagram);
     }
 
-    /// An older home has sent after a newer one.
-    fn older(&mut self, datagram: &Datagram) {
+    /// Records a violation: a previous home sent after the new home.
+    fn report_stale_home(&mut self, datagram: &Datagram) {
         self.findings.older_after_newer += 1;
-        if let Some((trail, told)) = self.trails.get_mut(datagram.to.ip())
-            && !std::mem::replace(told, true)
+        if let Some((trace, reported)) = self.traces.get_mut(datagram.to.ip())
+            && !std::mem::replace(reported, true)
         {
-            let turns: Vec<String> = trail.iter().cloned().collect();
-            self.tell(format!("before it: {}", turns.join("; ")));
+            let events: Vec<String> = trace.iter().cloned().collect();
+            self.add_violation(format!("preceding events: {}", events.join("; ")));
         }
-        self.tell(format!(
-            "{:.3} {} -> {}: a packet of an older home after one of a newer, {:?}",
+        self.add_violation(format!(
+            "{:.3} {} -> {}: a previous home sent after the new home, {:?}",
             datagram.at,
             datagram.from,
             datagram.to,
@@ -511,14 +515,14 @@ impl Proof {
         ));
     }
 
-    fn tell(&mut self, breach: String) {
-        if self.findings.told.len() < TOLD_MAX {
-            self.findings.told.push(breach);
+    fn add_violation(&mut self, violation: String) {
+        if self.findings.violations.len() < LISTED_MAX {
+            self.findings.violations.push(violation);
         }
     }
 }
 
-/// The index that a receiver gives a sequence number (RFC 3711 §3.3.1), nearest to the highest.
+/// Estimates the SRTP index of `sequence` as the one nearest to `highest` (RFC 3711 §3.3.1).
 fn estimate(highest: u64, sequence: u16) -> u64 {
     let last = (highest & 0xffff) as u16;
     let step = sequence.wrapping_sub(last).cast_signed();

@@ -1,5 +1,5 @@
-//! People who come and go: each joins with an identity that nobody has used, publishes, stays a while, and
-//! leaves; through every node at once.
+//! Churn workload: at every node, participants join with unique identities, publish, and leave a
+//! little later.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::thread::JoinHandle;
@@ -17,36 +17,36 @@ use crate::api::{Answer, Api};
 use crate::history::Kind;
 use crate::net::End;
 
-/// So many stay at a node at a time.
-const STAY: usize = 2;
-/// Between two changes at a node.
+/// Number of participants that stay connected per node.
+const CONNECTED_PER_NODE: usize = 2;
+/// Delay between joins at a node.
 const PAUSE: Duration = Duration::from_millis(350);
-/// How long a departure may take to be seen.
-const LEAVE_MAX: Duration = Duration::from_secs(4);
+/// Timeout for a leave to become visible in the server API.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A running churn at one node; gives who was connected at the end.
+/// One node's churn thread. It returns the identities still connected at the end.
 pub(crate) type Churn = JoinHandle<Result<BTreeSet<String>>>;
 
-/// Room that everybody comes to.
+/// Returns the name of the churn room.
 pub(crate) fn room(seed: u64) -> String {
     format!("churn-{seed}")
 }
 
-/// Starts one worker.
+/// Starts the churn worker for one node.
 pub(crate) fn start(
     shift: &Shift,
     node: u64,
     urls: &[(u64, String)],
     seed: u64,
 ) -> std::io::Result<Churn> {
-    shift.begins();
+    shift.register_worker();
     let worker = Worker {
         process: shift.process(node),
         shift: shift.clone(),
         node,
         urls: urls.to_vec(),
         room: room(seed),
-        inside: VecDeque::new(),
+        connected: VecDeque::new(),
     };
     on_thread(format!("churn-{node}"), move || worker.run())
 }
@@ -57,7 +57,7 @@ struct Worker {
     node: u64,
     urls: Vec<(u64, String)>,
     room: String,
-    inside: VecDeque<(String, Client)>,
+    connected: VecDeque<(String, Client)>,
 }
 
 impl Worker {
@@ -67,22 +67,22 @@ impl Worker {
             count += 1;
             self.join(&format!("{}-{}-{count}", self.room, self.node))
                 .await;
-            if self.inside.len() > STAY
-                && let Some((identity, client)) = self.inside.pop_front()
+            if self.connected.len() > CONNECTED_PER_NODE
+                && let Some((identity, client)) = self.connected.pop_front()
             {
                 self.leave(&identity, client).await;
             }
             tokio::time::sleep(PAUSE).await;
         }
         let stayed = self
-            .inside
+            .connected
             .iter()
             .filter(|(_, client)| client.is_connected())
             .map(|(identity, _)| identity.clone())
             .collect();
-        self.shift.is_done();
+        self.shift.finish_worker();
         self.shift.released().await;
-        for (_, client) in self.inside {
+        for (_, client) in self.connected {
             client.leave().await;
         }
         stayed
@@ -92,9 +92,9 @@ impl Worker {
         let action = self.process.begin("join", "", identity);
         let token = token::join(&self.room, identity, &json!({}));
         let end = End::client(100 + usize::try_from(self.node).unwrap_or(0));
-        let mut wanted = options(&self.urls, self.node, token, end);
-        wanted.auto_subscribe = false;
-        let client = match Client::connect(wanted).await {
+        let mut config = options(&self.urls, self.node, token, end);
+        config.auto_subscribe = false;
+        let client = match Client::connect(config).await {
             Ok(client) => client,
             Err(failure) => {
                 let failure = format!("{failure:#}");
@@ -113,10 +113,11 @@ impl Worker {
                 self.process.end(&action, Kind::Info, None, Some(failure));
             }
         }
-        self.inside.push_back((identity.to_owned(), client));
+        self.connected.push_back((identity.to_owned(), client));
     }
 
-    /// Says goodbye and looks whether it was heard: a departure has no answer of its own.
+    /// Leaves the room and confirms it through the server API, because a leave request has no
+    /// response.
     async fn leave(&mut self, identity: &str, client: Client) {
         let was_connected = client.is_connected();
         let action = self.process.begin("leave", "", identity);
@@ -125,7 +126,7 @@ impl Worker {
         let (kind, error) = if gone {
             (Kind::Ok, None)
         } else {
-            (Kind::Info, Some("not seen to be gone".to_owned()))
+            (Kind::Info, Some("leave was not confirmed".to_owned()))
         };
         self.process.end(&action, kind, None, error);
     }
@@ -134,8 +135,8 @@ impl Worker {
         let urls: Vec<String> = self.urls.iter().map(|(_, url)| url.clone()).collect();
         let (room, identity) = (self.room.clone(), identity.to_owned());
         let own = usize::try_from(self.node).unwrap_or(1) - 1;
-        let asked = tokio::task::spawn_blocking(move || {
-            let deadline = std::time::Instant::now() + LEAVE_MAX;
+        let polling = tokio::task::spawn_blocking(move || {
+            let deadline = std::time::Instant::now() + LEAVE_TIMEOUT;
             let body = json!({ "room": room, "identity": identity });
             while std::time::Instant::now() < deadline {
                 for step in 0..urls.len() {
@@ -150,6 +151,6 @@ impl Worker {
             }
             false
         });
-        asked.await.unwrap_or(false)
+        polling.await.unwrap_or(false)
     }
 }

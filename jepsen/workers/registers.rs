@@ -1,9 +1,9 @@
-//! Metadata of rooms and of participants as registers that are read and written through every node at
-//! once, each value unique.
+//! Register workload: reads and writes room and participant metadata concurrently through all
+//! nodes, with unique values.
 //!
-//! A room's key lives for some hundred operations and is followed by a new one, so that each key's history stays
-//! short enough to be searched. Versions come from the answers: `Room.version.ticks` and
-//! `ParticipantInfo.version`.
+//! A room key is replaced after a fixed number of operations, so that its history stays short
+//! enough to search. Versions come from `Room.version.ticks` and `ParticipantInfo.version` in the
+//! responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,30 +19,30 @@ use crate::check::registers::{ABSENT, ROOMS};
 use crate::history::Kind;
 use crate::net::emulator::Chance;
 
-/// Operations on a room's key before another one takes its place.
+/// Number of operations after which a room key is replaced.
 const OPERATIONS_PER_KEY: u64 = 130;
 /// Room keys in use at a time.
 const KEYS: usize = 4;
 /// Mean time between two operations of a worker.
 const PAUSE_MS: u64 = 45;
 
-/// What the registers of a run are called now. The lock has many owners because every worker may replace a
-/// key that is used up; it is held for look-ups only.
+/// The current register keys. All workers share them, because any worker may replace an exhausted
+/// key.
 pub(crate) struct Registers {
     prefix: String,
     rooms: Mutex<Vec<Arc<RoomKey>>>,
-    people: Mutex<BTreeMap<String, Person>>,
-    made: Mutex<BTreeSet<String>>,
+    people: Mutex<BTreeMap<String, ParticipantKey>>,
+    acknowledged: Mutex<BTreeSet<String>>,
     created: AtomicU64,
     written: AtomicU64,
 }
 
 /// A participant whose metadata is a register.
 #[derive(Clone)]
-struct Person {
+struct ParticipantKey {
     identity: String,
     room: String,
-    /// A write was acknowledged: from then on it has a value.
+    /// Whether a write was acknowledged, after which the register must have a value.
     is_written: Arc<AtomicBool>,
 }
 
@@ -52,43 +52,43 @@ struct RoomKey {
 }
 
 impl Registers {
-    /// `prefix` begins the names of its rooms.
+    /// Creates an empty set of registers. `prefix` starts each room name.
     pub(crate) fn new(prefix: &str) -> Self {
         Self {
             prefix: prefix.to_owned(),
             rooms: Mutex::default(),
             people: Mutex::default(),
-            made: Mutex::default(),
+            acknowledged: Mutex::default(),
             created: AtomicU64::new(0),
             written: AtomicU64::new(0),
         }
     }
 
-    /// A participant whose metadata is a register from now on: its identity must not be used again.
+    /// Starts using a participant's metadata as a register. The identity must never be reused.
     pub(crate) fn add_person(&self, identity: &str, room: &str) {
         let mut people = self.people.lock().expect("no holder panics");
-        let person = Person {
+        let participant = ParticipantKey {
             identity: identity.to_owned(),
             room: room.to_owned(),
             is_written: Arc::default(),
         };
-        people.insert(identity.to_owned(), person);
+        people.insert(identity.to_owned(), participant);
     }
 
-    /// It is not any more.
+    /// Stops using a participant's metadata as a register.
     pub(crate) fn remove_person(&self, identity: &str) {
         let mut people = self.people.lock().expect("no holder panics");
         people.remove(identity);
     }
 
-    /// Reads every key that was ever made once through each node: what was acknowledged must still be there.
+    /// Takes the final read of every room key through each node, to reveal lost writes.
     pub(crate) fn read_all(&self, shift: &Shift, urls: &[(u64, String)]) {
         let created = self.created.load(Ordering::Relaxed);
         for (node, url) in urls {
             let api = Api::new(url);
             let names: Vec<String> = (0..created).map(|number| self.name(number)).collect();
             let exists = self.known();
-            // One answer for all keys is one read of each at one moment.
+            // One `ListRooms` call is recorded as a concurrent read of each key.
             let actions: Vec<_> = names
                 .iter()
                 .filter(|name| exists.contains(*name))
@@ -103,7 +103,7 @@ impl Registers {
                 .collect();
             let Answer::Done(listed) = api.call("ListRooms", "", &json!({ "names": names })) else {
                 for (_, action, mut own) in actions {
-                    own.end(&action, Kind::Fail, None, Some("no answer".to_owned()));
+                    own.end(&action, Kind::Fail, None, Some("no response".to_owned()));
                 }
                 continue;
             };
@@ -129,14 +129,14 @@ impl Registers {
 
     /// Keys whose creation was acknowledged.
     fn known(&self) -> BTreeSet<String> {
-        self.made.lock().expect("no holder panics").clone()
+        self.acknowledged.lock().expect("no holder panics").clone()
     }
 
     fn value(&self) -> String {
         format!("v{}", self.written.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// A key to use; creates one where there are too few or one is used up.
+    /// Picks a random room key. Returns `None` if the caller should create one first.
     fn room(&self, chance: &mut Chance) -> Option<Arc<RoomKey>> {
         let mut rooms = self.rooms.lock().expect("no holder panics");
         rooms.retain(|key| key.used.load(Ordering::Relaxed) < OPERATIONS_PER_KEY);
@@ -146,9 +146,9 @@ impl Registers {
         Some(chance.pick(&rooms).clone())
     }
 
-    fn person(&self, chance: &mut Chance) -> Option<Person> {
+    fn participant(&self, chance: &mut Chance) -> Option<ParticipantKey> {
         let people = self.people.lock().expect("no holder panics");
-        let all: Vec<&Person> = people.values().collect();
+        let all: Vec<&ParticipantKey> = people.values().collect();
         (!all.is_empty()).then(|| (*chance.pick(&all)).clone())
     }
 }
@@ -189,9 +189,9 @@ struct Worker {
 impl Worker {
     fn run(&mut self) {
         while self.shift.goes_on() {
-            let on_person = self.chance.below(4) == 0;
-            match self.registers.person(&mut self.chance) {
-                Some(person) if on_person => self.person(&person),
+            let on_participant = self.chance.below(4) == 0;
+            match self.registers.participant(&mut self.chance) {
+                Some(participant) if on_participant => self.participant(&participant),
                 _ => match self.registers.room(&mut self.chance) {
                     Some(key) => self.room(&key),
                     None => self.create(),
@@ -202,7 +202,7 @@ impl Worker {
         }
     }
 
-    /// Makes a key; others know it once it surely exists.
+    /// Creates a room key, and shares it with the other workers once it is acknowledged.
     fn create(&mut self) {
         let number = self.registers.created.fetch_add(1, Ordering::Relaxed);
         let name = self.registers.name(number);
@@ -215,21 +215,21 @@ impl Worker {
             Answer::Done(room) => {
                 let version = room_version(&room);
                 self.process.end(&action, Kind::Ok, version, None);
-                let mut made = self.registers.made.lock().expect("no holder panics");
-                made.insert(name.clone());
-                drop(made);
+                let mut acknowledged = self.registers.acknowledged.lock().expect("no holder panics");
+                acknowledged.insert(name.clone());
+                drop(acknowledged);
                 let mut rooms = self.registers.rooms.lock().expect("no holder panics");
                 rooms.push(Arc::new(RoomKey {
                     name,
                     used: AtomicU64::new(0),
                 }));
             }
-            answer => self.fail(&action, answer),
+            outcome => self.fail(&action, outcome),
         }
     }
 
-    fn fail(&mut self, action: &crate::history::Action, answer: Answer) {
-        match answer {
+    fn fail(&mut self, action: &crate::history::Action, outcome: Answer) {
+        match outcome {
             Answer::Refused(code, text) => {
                 self.process
                     .end(action, Kind::Fail, None, Some(format!("{code}: {text}")));
@@ -249,12 +249,12 @@ impl Worker {
         let name = format!("{ROOMS}{}", key.name);
         if self.chance.below(2) == 0 {
             let action = self.process.begin("read", &name, "");
-            let answer = self
+            let outcome = self
                 .api
                 .call("ListRooms", "", &json!({ "names": [key.name] }));
-            match answer {
+            match outcome {
                 Answer::Done(listed) => self.finish_read(action, &listed["rooms"][0], room_version),
-                answer => self.fail(&action, answer),
+                outcome => self.fail(&action, outcome),
             }
             return;
         }
@@ -263,30 +263,30 @@ impl Worker {
         let action = self.process.begin("write", &name, &value);
         match self.api.call("UpdateRoomMetadata", &key.name, &body) {
             Answer::Done(room) => self.finish_write(&action, &room, room_version(&room)),
-            // The key surely existed, and nothing deletes it.
-            Answer::Refused(code, _) if code == "not_found" => self.gone(&action, &name),
-            answer => self.fail(&action, answer),
+            // The room's creation was acknowledged and no worker deletes it, so it was lost.
+            Answer::Refused(code, _) if code == "not_found" => self.record_missing(&action, &name),
+            outcome => self.fail(&action, outcome),
         }
     }
 
-    fn person(&mut self, person: &Person) {
-        let Person {
+    fn participant(&mut self, participant: &ParticipantKey) {
+        let ParticipantKey {
             identity,
             room,
             is_written,
-        } = person;
+        } = participant;
         let was_written = is_written.load(Ordering::Acquire);
-        let name = format!("person {identity}");
+        let name = format!("participant {identity}");
         if self.chance.below(2) == 0 {
             let body = json!({ "room": room, "identity": identity });
             let action = self.process.begin("read", &name, "");
             match self.api.call("GetParticipant", room, &body) {
-                Answer::Done(person) if text(&person["metadata"]).is_empty() && !was_written => {
+                Answer::Done(participant) if text(&participant["metadata"]).is_empty() && !was_written => {
                     let failed = Some("nothing written".to_owned());
                     self.process.end(&action, Kind::Fail, None, failed);
                 }
-                Answer::Done(person) => self.finish_read(action, &person, person_version),
-                answer => self.fail(&action, answer),
+                Answer::Done(participant) => self.finish_read(action, &participant, participant_version),
+                outcome => self.fail(&action, outcome),
             }
             return;
         }
@@ -294,11 +294,11 @@ impl Worker {
         let body = json!({ "room": room, "identity": identity, "metadata": value });
         let action = self.process.begin("write", &name, &value);
         match self.api.call("UpdateParticipant", room, &body) {
-            Answer::Done(person) => {
-                self.finish_write(&action, &person, person_version(&person));
+            Answer::Done(participant) => {
+                self.finish_write(&action, &participant, participant_version(&participant));
                 is_written.store(true, Ordering::Release);
             }
-            answer => self.fail(&action, answer),
+            outcome => self.fail(&action, outcome),
         }
     }
 
@@ -321,7 +321,8 @@ impl Worker {
         self.process.end(&action, Kind::Ok, version, None);
     }
 
-    /// An answer that shows another's value speaks of a later version than the write's own.
+    /// Records an acknowledged write. Omits the version if the response already shows a later
+    /// write's value.
     fn finish_write(
         &mut self,
         action: &crate::history::Action,
@@ -333,8 +334,8 @@ impl Worker {
             .end(action, Kind::Ok, version.filter(|_| is_own), None);
     }
 
-    /// A write found no such key: as much as a read that does.
-    fn gone(&mut self, action: &crate::history::Action, name: &str) {
+    /// Records a `not_found` response as a failed write and a read of an absent key.
+    fn record_missing(&mut self, action: &crate::history::Action, name: &str) {
         let failed = Some("not_found".to_owned());
         self.process.end(action, Kind::Fail, None, failed);
         let mut read = self.process.begin("read", name, "");
@@ -347,7 +348,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Numbers are text in LiveKit's JSON where they have 64 bits.
+/// Parses a number. LiveKit's JSON encodes 64-bit integers as strings.
 fn number(value: &Value) -> Option<u64> {
     value
         .as_u64()
@@ -358,6 +359,6 @@ fn room_version(room: &Value) -> Option<u64> {
     number(&room["version"]["ticks"])
 }
 
-fn person_version(person: &Value) -> Option<u64> {
-    number(&person["version"])
+fn participant_version(participant: &Value) -> Option<u64> {
+    number(&participant["version"])
 }

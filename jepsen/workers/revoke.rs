@@ -1,6 +1,5 @@
-//! Things that are taken away while their owner does all it can to keep them: a participant is removed and
-//! tries to come back at every node with the token that it had; another loses its permission and
-//! publishes on.
+//! Revocation workload. A removed participant keeps sending and tries to rejoin with its old token.
+//! Another participant tries to publish after losing the permission.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -21,13 +20,13 @@ use crate::net::End;
 use crate::net::emulator::Chance;
 
 const PAUSE: Duration = Duration::from_millis(400);
-/// How long a refused client may take to be refused.
-const CONNECT_MAX: Duration = Duration::from_secs(4);
+/// Timeout for a join to succeed or be rejected.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A running worker; gives when each participant said the last that was heard of it.
+/// The revocation thread. It returns the send time of each participant's last delivered message.
 pub(crate) type Revoker = JoinHandle<Result<Vec<LastHeard>>>;
 
-/// Starts one.
+/// Starts the revocation worker.
 pub(crate) fn start(shift: &Shift, urls: &[(u64, String)], seed: u64) -> std::io::Result<Revoker> {
     let worker = Worker {
         process: shift.process(1),
@@ -49,13 +48,13 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self) -> Vec<LastHeard> {
-        // Told by the listener's task, read at the end: two owners.
-        let heard: Arc<Mutex<BTreeMap<String, u64>>> = Arc::default();
+        // The listener task writes this map, and the worker reads it at the end.
+        let forwarded: Arc<Mutex<BTreeMap<String, u64>>> = Arc::default();
         let listener = tokio::spawn(listen(
             self.shift.clone(),
             self.urls.clone(),
             self.room.clone(),
-            heard.clone(),
+            forwarded.clone(),
         ));
         let mut count = 0;
         while self.shift.goes_on() {
@@ -68,20 +67,20 @@ impl Worker {
             tokio::time::sleep(PAUSE).await;
         }
         let _ = listener.await;
-        let heard = heard.lock().expect("no holder panics");
-        let last = heard.iter().map(|(identity, said)| LastHeard {
+        let forwarded = forwarded.lock().expect("no holder panics");
+        let last = forwarded.iter().map(|(identity, sent_at)| LastHeard {
             identity: identity.clone(),
-            said: *said,
+            sent_at: *sent_at,
         });
         last.collect()
     }
 
     fn options(&mut self, token: String) -> (u64, Options) {
         let (node, _) = self.chance.pick(&self.urls).clone();
-        let mut wanted = options(&self.urls, node, token, End::client(120));
-        wanted.auto_subscribe = false;
-        wanted.timeout = CONNECT_MAX;
-        (node, wanted)
+        let mut config = options(&self.urls, node, token, End::client(120));
+        config.auto_subscribe = false;
+        config.timeout = CONNECT_TIMEOUT;
+        (node, config)
     }
 
     async fn call(
@@ -92,11 +91,11 @@ impl Worker {
         body: serde_json::Value,
     ) -> bool {
         let (node, url) = self.chance.pick(&self.urls).clone();
-        self.process.ask(node);
+        self.process.set_node(node);
         let action = self.process.begin(f, key, "");
         let room = self.room.clone();
-        let asked = tokio::task::spawn_blocking(move || Api::new(&url).call(method, &room, &body));
-        let (kind, error) = match asked.await {
+        let request = tokio::task::spawn_blocking(move || Api::new(&url).call(method, &room, &body));
+        let (kind, error) = match request.await {
             Ok(Answer::Done(_)) => (Kind::Ok, None),
             Ok(Answer::Refused(code, text)) => (Kind::Fail, Some(format!("{code}: {text}"))),
             Ok(Answer::Unknown(text)) => (Kind::Info, Some(text)),
@@ -106,19 +105,19 @@ impl Worker {
         kind == Kind::Ok
     }
 
-    /// Somebody is removed while it sends, and tries to come back.
+    /// Removes a participant while it sends, then tries to rejoin with the same token.
     async fn revoke(&mut self, identity: &str) {
         let token = token::join(&self.room, identity, &json!({}));
         let Some(client) = self.enter(identity, &token).await else {
             return;
         };
-        // It sends until it is stopped, and asks for its session back wherever it can. Each message says when it was
-        // said.
+        // The client sends until it is disconnected, and resumes at any node. Each message carries
+        // its send time.
         let history = self.shift.history.clone();
         let sending = tokio::spawn(async move {
             while client.is_connected() {
-                let said = history.now().to_le_bytes();
-                if client.send(&said, "revoke", true).await.is_err() {
+                let sent_at = history.now().to_le_bytes();
+                if client.send(&sent_at, "revoke", true).await.is_err() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -134,24 +133,25 @@ impl Worker {
                 client.leave().await;
             }
         }
-        // One that cannot be ended goes on sending, which the listener hears.
+        // A client that is not disconnected keeps sending, and the listener records that.
         if let Ok(Ok(client)) = tokio::time::timeout(Duration::from_secs(5), sending).await {
             client.leave().await;
         }
     }
 
     async fn enter(&mut self, identity: &str, token: &str) -> Option<Client> {
-        let (node, wanted) = self.options(token.to_owned());
-        self.process.ask(node);
+        let (node, config) = self.options(token.to_owned());
+        self.process.set_node(node);
         let action = self.process.begin("enter", identity, "");
-        match Client::connect(wanted).await {
+        match Client::connect(config).await {
             Ok(client) => {
                 self.process.end(&action, Kind::Ok, None, None);
                 Some(client)
             }
             Err(failure) => {
                 let text = format!("{failure:#}");
-                // An HTTP status is a refusal; anything else may have been a join.
+                // These HTTP statuses are definite rejections. After any other error the join may
+                // have succeeded.
                 let refused = ["401", "403", "404"]
                     .iter()
                     .any(|status| text.starts_with(status));
@@ -162,7 +162,7 @@ impl Worker {
         }
     }
 
-    /// Somebody may not publish any more, and does.
+    /// Revokes a participant's publish permission, then tries to publish.
     async fn forbid(&mut self, identity: &str) {
         let token = token::join(&self.room, identity, &json!({}));
         let Some(client) = self.enter(identity, &token).await else {
@@ -187,12 +187,12 @@ impl Worker {
     }
 }
 
-/// Hears everybody in the room, until it is over.
+/// Records the send time of each participant's latest message until the run ends.
 async fn listen(
     shift: Shift,
     urls: Vec<(u64, String)>,
     room: String,
-    heard: Arc<Mutex<BTreeMap<String, u64>>>,
+    forwarded: Arc<Mutex<BTreeMap<String, u64>>>,
 ) {
     let history: History = shift.history.clone();
     let mut count = 0;
@@ -212,18 +212,19 @@ async fn listen(
             };
             let identity = message.packet.participant_identity.clone();
             if !identity.is_empty() {
-                // A listener that moves or joins hears some of it again, late.
-                let said = said(&message).unwrap_or_else(|| history.now());
-                let mut heard = heard.lock().expect("no holder panics");
-                let last = heard.entry(identity).or_default();
-                *last = said.max(*last);
+                // Use the send time, because messages can be replayed late after the listener
+                // resumes or joins.
+                let sent_at = sent_at(&message).unwrap_or_else(|| history.now());
+                let mut forwarded = forwarded.lock().expect("no holder panics");
+                let last = forwarded.entry(identity).or_default();
+                *last = sent_at.max(*last);
             }
         }
         client.leave().await;
     }
 }
 
-/// When a message was said, nanoseconds of the history's clock.
-fn said(message: &Message) -> Option<u64> {
+/// Returns a message's send time, in nanoseconds of the history's clock.
+fn sent_at(message: &Message) -> Option<u64> {
     message.user()?.try_into().ok().map(u64::from_le_bytes)
 }

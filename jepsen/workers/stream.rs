@@ -1,8 +1,9 @@
-//! Media and data probes: one client publishes at one node, another receives at the next, and both go on
-//! through whatever happens, resuming as SDKs do and joining anew where that fails.
+//! Media and data probes: one client publishes at a node, and others receive at the next node. Like
+//! SDKs, they resume after a fault and rejoin if that fails.
 //!
-//! Every packet carries its stream, number, time of sending and a digest of them. How often packets are sent is
-//! the resolution of every gap: 200 a second are what two cores carry besides the rest.
+//! Each packet carries its stream ID, number, send time and a digest. The packet rate sets the
+//! resolution of gap measurements. Two CPUs sustain 200 packets per second beside the other
+//! workers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,59 +24,59 @@ use crate::check::media::{Arrival, Stream};
 use crate::net::End;
 use crate::net::emulator::Chance;
 
-/// A receiver that hears nothing for so long joins anew: its connection is gone for good.
+/// Time without media after which a receiver rejoins.
 const SILENT_MAX: Duration = Duration::from_secs(6);
-/// RTP time units of a millisecond at 48 kHz.
+/// RTP timestamp units per millisecond, at 48 kHz.
 const UNITS_PER_MS: u64 = 48;
-/// How long a client may take to connect.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// Bytes of a packet: about those of speech.
+/// Timeout for a client to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Payload size in bytes, typical of speech.
 const PAYLOAD: usize = 60;
 
-/// What a probe brings home.
+/// Results of one probe.
 #[derive(Default)]
 pub(crate) struct Probed {
     pub(crate) stream: Stream,
     pub(crate) data: Vec<Received>,
-    /// Sessions that went on at another connection.
+    /// Number of session resumes.
     pub(crate) resumes: u64,
-    /// Sessions that were lost and begun anew.
+    /// Number of rejoins after a lost session.
     pub(crate) rejoins: u64,
 }
 
 /// A running probe.
 pub(crate) type Probe = JoinHandle<Result<Probed>>;
 
-/// How far a probe's messages have come, and whether its media does.
+/// Live counters of a probe's media and message delivery.
 #[derive(Default, Debug)]
 pub(crate) struct Progress {
-    /// When the last media packet came, on the history's clock.
-    heard: AtomicU64,
+    /// Arrival time of the last media packet, on the history's clock.
+    arrived: AtomicU64,
     sent: AtomicU64,
     read: AtomicU64,
-    /// What is sent later need not be waited for.
+    /// Number of the last message that must be delivered.
     due: AtomicU64,
 }
 
 impl Progress {
-    /// The time for new faults is over: what has been sent so far is due. The publisher goes on, so that a reader that
-    /// has begun anew since gets something as well.
+    /// Marks all messages sent so far as due. The publisher keeps sending, so that a reader that
+    /// rejoins later also receives messages.
     pub(crate) fn close(&self) {
         self.due
             .store(self.sent.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// Whether media has come since `time`.
+    /// Returns true if media arrived after `time`.
     pub(crate) fn is_heard_since(&self, time: u64) -> bool {
-        self.heard.load(Ordering::Relaxed) > time
+        self.arrived.load(Ordering::Relaxed) > time
     }
 
-    /// Whether something has been read that was sent since.
+    /// Returns true once the reader has received a message beyond the last due one.
     pub(crate) fn is_all_read(&self) -> bool {
         self.read.load(Ordering::Relaxed) > self.due.load(Ordering::Relaxed)
     }
 
-    /// How far the messages have come.
+    /// Formats the message counters for a violation report.
     pub(crate) fn told(&self) -> String {
         let number = |of: &AtomicU64| of.load(Ordering::Relaxed);
         format!(
@@ -87,7 +88,7 @@ impl Progress {
     }
 }
 
-/// A client of `node` at `end`, that asks all others for its session when it loses that node.
+/// Returns options for a client that joins at `node` and can resume at any node.
 pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, end: End) -> Options {
     let own = urls.iter().position(|(id, _)| *id == node).unwrap_or(0);
     let in_turn: Vec<String> = (0..urls.len())
@@ -96,20 +97,20 @@ pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, end: End
     let mut options = Options::new(&in_turn[0], token);
     options.bind = format!("{}:0", end.address());
     options.resume_at = in_turn;
-    options.timeout = CONNECT_MAX;
-    // What a balancer's health checks do for SDKs, whose own pings are slower.
+    options.timeout = CONNECT_TIMEOUT;
+    // Fast pings replace the load balancer health checks that detect failures for real SDKs.
     options.ping_every = Some(Duration::from_millis(200));
     options.silence_max = Duration::from_millis(700);
     options
 }
 
-/// What a probe is made of.
+/// Configuration of one probe.
 #[derive(Clone)]
 pub(crate) struct Setting {
     pub(crate) shift: Shift,
     pub(crate) registers: Arc<Registers>,
     pub(crate) urls: Vec<(u64, String)>,
-    /// From 0; tells streams apart.
+    /// Index of the probe, which identifies its stream.
     pub(crate) number: u32,
     pub(crate) from: u64,
     pub(crate) to: u64,
@@ -120,43 +121,43 @@ pub(crate) struct Setting {
     pub(crate) progress: Arc<Progress>,
 }
 
-/// The node of those who receive what a publisher at node `from` sends, of so many.
+/// Returns the node of the receivers for a publisher at node `from`.
 pub(crate) fn reader_of(from: u64, nodes: u64) -> u64 {
     from % nodes + 1
 }
 
-/// Starts one.
-pub(crate) fn start(setting: Setting) -> std::io::Result<Probe> {
-    on_thread(format!("probe-{}", setting.number), move || run(setting))
+/// Starts a probe on its own thread.
+pub(crate) fn start(config: Setting) -> std::io::Result<Probe> {
+    on_thread(format!("probe-{}", config.number), move || run(config))
 }
 
-/// The publisher's present session.
+/// The publisher's current session.
 type Session = Option<Arc<(Client, Sender)>>;
 
-async fn run(setting: Setting) -> Probed {
-    let setting = Arc::new(setting);
-    let (tell, session) = watch::channel::<Session>(None);
-    let publisher = tokio::spawn(publish(setting.clone(), tell));
-    let media = tokio::spawn(send_media(setting.clone(), session.clone()));
-    let data = tokio::spawn(send_data(setting.clone(), session));
-    let receiver = tokio::spawn(receive(setting.clone()));
-    let reader = tokio::spawn(read(setting.clone()));
+async fn run(config: Setting) -> Probed {
+    let config = Arc::new(config);
+    let (current, session) = watch::channel::<Session>(None);
+    let publisher = tokio::spawn(publish(config.clone(), current));
+    let media = tokio::spawn(send_media(config.clone(), session.clone()));
+    let data = tokio::spawn(send_data(config.clone(), session));
+    let receiver = tokio::spawn(receive(config.clone()));
+    let reader = tokio::spawn(read(config.clone()));
     let mut probed = Probed::default();
     if let Ok((resumes, rejoins)) = publisher.await {
         probed.resumes += resumes;
         probed.rejoins += rejoins;
     }
     let times = media.await.unwrap_or_default();
-    let said = data.await.unwrap_or_default();
+    let published = data.await.unwrap_or_default();
     if let Ok(sessions) = reader.await {
-        probed.data = judged(&setting, &sessions, said);
+        probed.data = expected_deliveries(&config, &sessions, published);
     }
     if let Ok(received) = receiver.await {
         probed.resumes += received.resumes;
         probed.rejoins += received.rejoins;
         probed.stream = Stream {
-            name: format!("{} to {}", setting.from, setting.to),
-            cadence: 1_000_000_000 / u64::from(setting.hz),
+            name: format!("{} to {}", config.from, config.to),
+            cadence: 1_000_000_000 / u64::from(config.hz),
             sent: times,
             arrivals: received.arrivals,
         };
@@ -177,10 +178,9 @@ impl Setting {
         };
         let identity = self.identity(role, count);
         let token = token::join(&self.room(), &identity, &json!({}));
-        // A session that is begun anew comes from another address, so that its packets are not taken for those
-        // of the one before.
+        // Rejoin from a different address, so that the wire checker can distinguish the sessions.
         let end = End::client(usize::try_from(end)? + 15 * (usize::try_from(count)? % 6));
-        // After a loss the next node is as good as the first.
+        // Each new attempt tries the next node.
         let step = usize::try_from(count)? % self.urls.len();
         let own = self
             .urls
@@ -188,10 +188,10 @@ impl Setting {
             .position(|(id, _)| *id == node)
             .unwrap_or(0);
         let node = self.urls[(own + step) % self.urls.len()].0;
-        let mut wanted = options(&self.urls, node, token, end);
-        // Messages come without a subscription.
-        wanted.auto_subscribe = role != "reader";
-        Client::connect(wanted).await
+        let mut client_options = options(&self.urls, node, token, end);
+        // Data messages need no subscription.
+        client_options.auto_subscribe = role != "reader";
+        Client::connect(client_options).await
     }
 
     fn identity(&self, role: &str, count: u64) -> String {
@@ -199,48 +199,48 @@ impl Setting {
     }
 }
 
-/// Keeps a publisher in the room. Gives how often it resumed and joined anew.
-async fn publish(setting: Arc<Setting>, tell: watch::Sender<Session>) -> (u64, u64) {
+/// Keeps a publisher in the room. Returns the numbers of resumes and rejoins.
+async fn publish(config: Arc<Setting>, current: watch::Sender<Session>) -> (u64, u64) {
     let (mut count, mut resumes, mut joined) = (0, 0, 0);
-    while !setting.shift.is_released() {
-        let connected = setting.connect("publisher", count).await;
+    while !config.shift.is_released() {
+        let connected = config.connect("publisher", count).await;
         count += 1;
         let Ok(client) = connected else {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let identity = setting.identity("publisher", count - 1);
+        let identity = config.identity("publisher", count - 1);
         if let Ok((_, sender)) = client.publish("probe", "audio/opus").await {
             joined += 1;
-            setting.registers.add_person(&identity, &setting.room());
+            config.registers.add_person(&identity, &config.room());
             let session = Arc::new((client, sender));
-            tell.send_replace(Some(session.clone()));
-            while session.0.is_connected() && !setting.shift.is_released() {
+            current.send_replace(Some(session.clone()));
+            while session.0.is_connected() && !config.shift.is_released() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             resumes += u64::from(session.0.resumes());
-            setting.registers.remove_person(&identity);
-            tell.send_replace(None);
+            config.registers.remove_person(&identity);
+            current.send_replace(None);
             if session.0.is_connected() {
-                say_goodbye(&session.0).await;
+                send_leave(&session.0).await;
             }
         }
     }
     (resumes, joined.max(1) - 1)
 }
 
-async fn say_goodbye(client: &Client) {
+async fn send_leave(client: &Client) {
     let leave = livekit_protocol::LeaveRequest::default();
     let leave = livekit_protocol::signal_request::Message::Leave(leave);
     let _ = client.ask(leave).await;
 }
 
-/// Sends packets in time. Gives when each was sent, by number.
-async fn send_media(setting: Arc<Setting>, session: watch::Receiver<Session>) -> Vec<u64> {
-    let history = setting.shift.history.clone();
+/// Sends media packets at the probe's rate. Returns each packet's send time.
+async fn send_media(config: Arc<Setting>, session: watch::Receiver<Session>) -> Vec<u64> {
+    let history = config.shift.history.clone();
     let mut times = Vec::new();
-    let mut tick = tokio::time::interval(Duration::from_secs(1) / setting.hz);
-    while !setting.shift.is_released() {
+    let mut tick = tokio::time::interval(Duration::from_secs(1) / config.hz);
+    while !config.shift.is_released() {
         tick.tick().await;
         let Some(session) = session.borrow().clone() else {
             continue;
@@ -248,7 +248,7 @@ async fn send_media(setting: Arc<Setting>, session: watch::Receiver<Session>) ->
         let (number, now) = (times.len() as u64, history.now());
         times.push(now);
         let timestamp = (now / 1_000_000 * UNITS_PER_MS) as u32;
-        let payload = payload(setting.number, number, now);
+        let payload = payload(config.number, number, now);
         let _ = session.1.write(timestamp, false, payload).await;
     }
     times
@@ -282,7 +282,7 @@ fn arrival(stream: u32, packet: &Packet, now: u64) -> Arrival {
             .and_then(|part| part.try_into().ok());
         part.map_or(0, u64::from_be_bytes)
     };
-    let is_whole = bytes.len() == PAYLOAD && digest(&bytes[..21]) == part(21);
+    let is_intact = bytes.len() == PAYLOAD && digest(&bytes[..21]) == part(21);
     let is_own = bytes.get(1..5) == Some(&stream.to_be_bytes()[..]);
     Arrival {
         number: part(5),
@@ -290,31 +290,31 @@ fn arrival(stream: u32, packet: &Packet, now: u64) -> Arrival {
         at: now,
         ssrc: packet.ssrc,
         sequence: packet.sequence,
-        sound: is_whole && is_own,
+        sound: is_intact && is_own,
     }
 }
 
-/// What a publisher said.
+/// The messages that a publisher sent.
 #[derive(Default)]
-struct Said {
-    /// Of each session, the first number and the last that was accepted.
+struct SentMessages {
+    /// First and last accepted message number of each publisher session.
     bounds: Vec<(u64, u64)>,
-    /// When each message was handed over, by number from 1.
+    /// Send time of each message, from number 1.
     times: Vec<u64>,
 }
 
-/// Sends numbered messages, from 1. A session of the publisher begins new bounds.
-async fn send_data(setting: Arc<Setting>, session: watch::Receiver<Session>) -> Said {
-    let sent = &setting.progress.sent;
-    let history = &setting.shift.history;
-    let Said {
+/// Sends reliable messages numbered from 1, and records the range sent in each session.
+async fn send_data(config: Arc<Setting>, session: watch::Receiver<Session>) -> SentMessages {
+    let sent = &config.progress.sent;
+    let history = &config.shift.history;
+    let SentMessages {
         mut bounds,
         mut times,
-    } = Said::default();
+    } = SentMessages::default();
     let mut known: Option<Arc<(Client, Sender)>> = None;
-    let mut tick = tokio::time::interval(Duration::from_secs(1) / setting.message_hz);
+    let mut tick = tokio::time::interval(Duration::from_secs(1) / config.message_hz);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    while !setting.shift.is_released() {
+    while !config.shift.is_released() {
         tick.tick().await;
         let Some(session) = session.borrow().clone() else {
             known = None;
@@ -328,7 +328,7 @@ async fn send_data(setting: Arc<Setting>, session: watch::Receiver<Session>) -> 
             bounds.push((number, number - 1));
         }
         known = Some(session.clone());
-        let text = format!("{}:{number}", setting.number);
+        let text = format!("{}:{number}", config.number);
         sent.store(number, Ordering::Relaxed);
         times.push(history.now());
         match session.0.send(text.as_bytes(), "probe", true).await {
@@ -337,14 +337,14 @@ async fn send_data(setting: Arc<Setting>, session: watch::Receiver<Session>) -> 
                     last.1 = number;
                 }
             }
-            // The sender was told: nothing is promised of it, nor of what it does next.
+            // The send failed, so this message may be lost. Start a new range after it.
             Err(_) => bounds.push((number + 1, number)),
         }
     }
-    Said { bounds, times }
+    SentMessages { bounds, times }
 }
 
-/// What a receiver of media got.
+/// Packets and reconnect counts of a media receiver.
 #[derive(Default)]
 struct Record {
     arrivals: Vec<Arrival>,
@@ -353,31 +353,31 @@ struct Record {
 }
 
 /// Keeps a receiver of media in the room.
-async fn receive(setting: Arc<Setting>) -> Record {
-    let history = setting.shift.history.clone();
+async fn receive(config: Arc<Setting>) -> Record {
+    let history = config.shift.history.clone();
     let mut record = Record::default();
     let (mut count, mut joined) = (0, 0_u64);
-    while !setting.shift.is_released() {
-        let connected = setting.connect("receiver", count).await;
+    while !config.shift.is_released() {
+        let connected = config.connect("receiver", count).await;
         count += 1;
         let Ok(mut client) = connected else {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
         joined += 1;
-        let mut heard = tokio::time::Instant::now();
-        while client.is_connected() && !setting.shift.is_released() {
+        let mut arrived = tokio::time::Instant::now();
+        while client.is_connected() && !config.shift.is_released() {
             tokio::select! {
                 Some(packet) = client.packets.recv() => {
-                    heard = tokio::time::Instant::now();
+                    arrived = tokio::time::Instant::now();
                     let now = history.now();
-                    setting.progress.heard.store(now, Ordering::Relaxed);
-                    record.arrivals.push(arrival(setting.number, &packet, now));
+                    config.progress.arrived.store(now, Ordering::Relaxed);
+                    record.arrivals.push(arrival(config.number, &packet, now));
                 }
                 Some(_) = client.messages.recv() => {}
                 () = tokio::time::sleep(Duration::from_millis(50)) => {}
             }
-            if heard.elapsed() > SILENT_MAX {
+            if arrived.elapsed() > SILENT_MAX {
                 break;
             }
         }
@@ -388,22 +388,22 @@ async fn receive(setting: Arc<Setting>) -> Record {
     record
 }
 
-/// What one session of a reader got.
+/// The messages received in one reader session.
 struct ReaderSession {
-    /// Numbers that were sent by the time when it began.
+    /// Number of messages sent before the session began.
     begun: u64,
     numbers: Vec<u64>,
 }
 
-/// Keeps a reader of messages in the room. The `webrtc` crate does not support a continued
-/// association; so a reader that has resumed begins anew, and what is promised to it is what comes within
-/// one session. The way from the publisher has no such bounds.
-async fn read(setting: Arc<Setting>) -> Vec<ReaderSession> {
-    let progress = &setting.progress;
+/// Keeps a message reader in the room. The `webrtc` crate does not support a restored SCTP
+/// association, so the reader rejoins after each resume. Delivery is therefore checked within each
+/// reader session, but across the publisher's resumes.
+async fn read(config: Arc<Setting>) -> Vec<ReaderSession> {
+    let progress = &config.progress;
     let mut sessions = Vec::new();
     let mut count = 0;
-    while !setting.shift.is_released() {
-        let connected = setting.connect("reader", count).await;
+    while !config.shift.is_released() {
+        let connected = config.connect("reader", count).await;
         count += 1;
         let Ok(mut client) = connected else {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -413,10 +413,10 @@ async fn read(setting: Arc<Setting>) -> Vec<ReaderSession> {
             begun: progress.sent.load(Ordering::Relaxed),
             numbers: Vec::new(),
         };
-        while client.is_connected() && client.resumes() == 0 && !setting.shift.is_released() {
+        while client.is_connected() && client.resumes() == 0 && !config.shift.is_released() {
             tokio::select! {
                 Some(message) = client.messages.recv() => {
-                    // It has resumed while this came: what is missing before it is nobody's fault.
+                    // Messages may be missing after the reader resumes, so end the session here.
                     if client.resumes() > 0 {
                         break;
                     }
@@ -435,14 +435,14 @@ async fn read(setting: Arc<Setting>) -> Vec<ReaderSession> {
     sessions
 }
 
-/// Messages after which a reader that has got none has lost some: ten seconds' worth.
-const DEAF_MAX: u64 = 200;
+/// A new reader must receive one of this many messages (10 s at the default rate).
+const FIRST_MESSAGE_GRACE: u64 = 200;
 
-/// What each session of the reader must have of each session of the publisher: from the first message that it
-/// got, up to the last one that it got, without a hole; of the last sessions all that is due.
-fn judged(setting: &Setting, sessions: &[ReaderSession], said: Said) -> Vec<Received> {
-    let (bounds, sent): (_, Arc<[u64]>) = (&said.bounds, said.times.into());
-    let due = setting.progress.due.load(Ordering::Relaxed);
+/// Computes the expected message range for each pair of reader and publisher sessions. It spans the
+/// first to the last received message. For the final pair, it ends at the last due message.
+fn expected_deliveries(config: &Setting, sessions: &[ReaderSession], published: SentMessages) -> Vec<Received> {
+    let (bounds, sent): (_, Arc<[u64]>) = (&published.bounds, published.times.into());
+    let due = config.progress.due.load(Ordering::Relaxed);
     let mut all = Vec::new();
     for (at, session) in sessions.iter().enumerate() {
         for (number, (first, to)) in bounds.iter().enumerate() {
@@ -457,11 +457,12 @@ fn judged(setting: &Setting, sessions: &[ReaderSession], said: Said) -> Vec<Rece
             let last = numbers.iter().copied().max().unwrap_or(0);
             let until = if is_last { due } else { last };
             let to = until.min(*to);
-            // It is there once something has come; and after so many messages something must have.
-            let heard = numbers.iter().copied().min();
-            let from = (*first).max(heard.unwrap_or(session.begun + DEAF_MAX));
+            // Expect delivery from the first received message, or after a grace period if none
+            // arrived.
+            let arrived = numbers.iter().copied().min();
+            let from = (*first).max(arrived.unwrap_or(session.begun + FIRST_MESSAGE_GRACE));
             all.push(Received {
-                stream: format!("data {} to {}", setting.from, setting.to),
+                stream: format!("data {} to {}", config.from, config.to),
                 numbers,
                 promised: (from <= to).then_some((from, to)),
                 sent: Arc::clone(&sent),
@@ -481,7 +482,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_packet_tells_what_it_is_and_an_altered_one_that() {
+    fn probe_payload_round_trips_and_corruption_is_detected() {
         let packet = |payload: Bytes| Packet {
             track: String::new(),
             ssrc: 9,

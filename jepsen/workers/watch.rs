@@ -1,5 +1,5 @@
-//! Watchers: `flotilla admin watch` at every node, as an operator's tool would run it. It goes on by itself
-//! where a broken stream ended; where it gives up, it is started anew.
+//! Watch workload: runs `flotilla admin watch` against every node and records the change feeds. The
+//! command resumes a broken stream itself, and is restarted if it exits.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -20,12 +20,12 @@ pub(crate) struct Watcher {
     thread: JoinHandle<Result<(Feed, Vec<Served>)>>,
 }
 
-/// Starts one.
+/// Starts a watcher for `node`.
 pub(crate) fn start(shift: &Shift, node: &Node) -> Result<Watcher> {
     let mut arguments = vec!["admin".to_owned()];
     arguments.extend(node.admin_arguments().map(str::to_owned));
     arguments.extend(["--json".to_owned(), "watch".to_owned()]);
-    // The child has two owners: the thread that reads from it and whoever ends it.
+    // The reader thread and `Watcher::end` share the child process.
     let process = Arc::new(Mutex::new(None));
     let (own, shift, id) = (process.clone(), shift.clone(), node.id);
     let thread = std::thread::Builder::new()
@@ -33,7 +33,7 @@ pub(crate) fn start(shift: &Shift, node: &Node) -> Result<Watcher> {
         .spawn(move || {
             let mut feed = Feed {
                 node: id,
-                told: Vec::new(),
+                messages: Vec::new(),
             };
             let mut served = Vec::new();
             while !shift.is_released() {
@@ -46,7 +46,8 @@ pub(crate) fn start(shift: &Shift, node: &Node) -> Result<Watcher> {
 }
 
 impl Watcher {
-    /// Ends it, after everybody was released, and gives what it was told.
+    /// Stops the watcher and returns its feed and home assignments. Call it only after
+    /// `Shift::release`.
     pub(crate) fn end(self) -> Result<(Feed, Vec<Served>)> {
         while !self.thread.is_finished() {
             if let Some(process) = self.process.lock().expect("no holder panics").as_mut() {
@@ -75,11 +76,11 @@ fn read(
     let out = child.stdout.take().context("a piped stdout")?;
     *process.lock().expect("no holder panics") = Some(child);
     for line in BufReader::new(out).lines() {
-        // The last line of one that was killed may be half a line.
+        // A killed watcher may leave a partial last line.
         let Ok(message) = serde_json::from_str::<Value>(&line?) else {
             break;
         };
-        take(&message, feed, served);
+        record(&message, feed, served);
     }
     if let Some(mut child) = process.lock().expect("no holder panics").take() {
         let _ = child.kill();
@@ -88,11 +89,11 @@ fn read(
     Ok(())
 }
 
-fn take(message: &Value, feed: &mut Feed, served: &mut Vec<Served>) {
+fn record(message: &Value, feed: &mut Feed, served: &mut Vec<Served>) {
     let Some(revision) = message["position"]["revision"].as_u64() else {
         return;
     };
-    let what = match (message.get("snapshot"), message.get("events")) {
+    let content = match (message.get("snapshot"), message.get("events")) {
         (Some(_), _) => What::Snapshot,
         (None, Some(events)) => {
             for event in events.as_array().into_iter().flatten() {
@@ -102,10 +103,10 @@ fn take(message: &Value, feed: &mut Feed, served: &mut Vec<Served>) {
         }
         (None, None) => What::Progress,
     };
-    feed.told.push(Told { revision, what });
+    feed.messages.push(Told { revision, content });
 }
 
-/// What an event says of a participant's home.
+/// Extracts a participant's home and epoch from a feed event.
 fn home(event: &Value, teller: u64) -> Option<Served> {
     let kind = event["event"].as_str()?;
     if !matches!(
@@ -114,12 +115,12 @@ fn home(event: &Value, teller: u64) -> Option<Served> {
     ) {
         return None;
     }
-    let what = &event["what"];
+    let content = &event["what"];
     Some(Served {
         teller,
-        sid: what["sid"].as_str()?.to_owned(),
-        epoch: what["epoch"].as_u64()?,
-        home: what["home"].as_u64()?,
+        sid: content["sid"].as_str()?.to_owned(),
+        epoch: content["epoch"].as_u64()?,
+        home: content["home"].as_u64()?,
     })
 }
 
@@ -129,7 +130,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn messages_become_a_feed_and_homes() {
+    fn watch_output_is_parsed_into_a_feed_and_home_assignments() {
         let position = json!({ "revision": 7, "node": 2 });
         let moved = json!({
             "event": "participant_moved", "room": "a", "room_version": 3,
@@ -143,10 +144,10 @@ mod tests {
             json!({ "progress": {}, "position": position }),
             json!({ "nonsense": 1 }),
         ] {
-            take(&message, &mut feed, &mut served);
+            record(&message, &mut feed, &mut served);
         }
-        assert_eq!(feed.told.len(), 3);
-        assert!(matches!(&feed.told[1].what, What::Change(text) if text.contains("PA_x")));
+        assert_eq!(feed.messages.len(), 3);
+        assert!(matches!(&feed.messages[1].content, What::Change(text) if text.contains("PA_x")));
         assert_eq!((served[0].home, served[0].epoch), (3, 2));
     }
 }

@@ -1,4 +1,4 @@
-//! Each fault that the check is for, planted into a made-up capture, is seen; sound ones pass.
+//! Tests the wire checker on synthetic captures, with and without violations.
 
 use super::super::packet::tests::{answer, client_hello, datagram, rtcp, rtp, stun};
 use super::*;
@@ -6,12 +6,13 @@ use super::*;
 fn run(wire: Vec<Datagram>) -> Findings {
     let mut proof = Proof::new(|address| address.octets()[3] < 100);
     for datagram in &wire {
-        proof.take(datagram);
+        proof.handle(datagram);
     }
     proof.findings()
 }
 
-/// The client at `port` connects to a node: an ICE check with its answer and, unless it brings keys, a handshake.
+/// Builds an ICE check from the client at `port`, the node's response, and optionally a
+/// ClientHello.
 fn connect(node: u8, port: u16, user: &str, handshake: Option<u8>) -> Vec<Datagram> {
     let mut wire = vec![
         datagram(0.0, node, port, false, stun(user, node)),
@@ -31,7 +32,7 @@ fn media(node: u8, port: u16, ssrc: u32, sequences: std::ops::Range<u32>) -> Vec
 }
 
 #[test]
-fn an_honest_takeover_with_keys_passes() {
+fn accepts_a_takeover_with_inherited_keys() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 65_000..65_600),
@@ -47,7 +48,7 @@ fn an_honest_takeover_with_keys_passes() {
 }
 
 #[test]
-fn an_honest_takeover_with_a_fresh_handshake_passes() {
+fn accepts_a_takeover_with_a_new_handshake() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -60,7 +61,7 @@ fn an_honest_takeover_with_a_fresh_handshake_passes() {
 }
 
 #[test]
-fn a_taker_that_starts_over_under_the_same_key_is_seen() {
+fn detects_a_new_home_that_reuses_srtp_indices() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -73,7 +74,7 @@ fn a_taker_that_starts_over_under_the_same_key_is_seen() {
 }
 
 #[test]
-fn reuse_on_the_old_address_is_seen_too() {
+fn detects_index_reuse_without_a_takeover() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..10));
     wire.push(datagram(2.0, 1, 5000, true, rtp(7, 5, &[9, 9, 9, 9])));
@@ -81,7 +82,7 @@ fn reuse_on_the_old_address_is_seen_too() {
 }
 
 #[test]
-fn the_same_packet_again_is_no_reuse() {
+fn identical_retransmission_is_not_index_reuse() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..10));
     wire.extend(media(1, 5000, 7, 5..6));
@@ -89,15 +90,16 @@ fn the_same_packet_again_is_no_reuse() {
 }
 
 #[test]
-fn one_index_of_two_rounds_of_the_sequence_is_no_reuse() {
+fn sequence_number_rollover_is_not_index_reuse() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..70_000));
     assert!(run(wire).hold());
 }
 
 #[test]
-fn a_lost_rollover_counter_is_no_new_index() {
-    // Another body under the sequence number that was just sent: the estimate stays in this round.
+fn detects_index_reuse_just_after_a_rollover() {
+    // A different payload under a sequence number from just before the rollover maps to the same
+    // index.
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 65_500..65_540));
     wire.push(datagram(2.0, 1, 5000, true, rtp(7, 65_535, &[9, 9, 9, 9])));
@@ -105,7 +107,7 @@ fn a_lost_rollover_counter_is_no_new_index() {
 }
 
 #[test]
-fn a_reused_index_of_a_report_is_seen() {
+fn detects_srtcp_index_reuse() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     for (index, body) in [(1, [1; 20]), (2, [2; 20]), (2, [3; 20])] {
         wire.push(datagram(1.0, 1, 5000, true, rtcp(7, index, &body)));
@@ -114,7 +116,7 @@ fn a_reused_index_of_a_report_is_seen() {
 }
 
 #[test]
-fn an_old_home_that_goes_on_sending_is_seen() {
+fn detects_a_previous_home_that_keeps_sending() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -127,7 +129,7 @@ fn an_old_home_that_goes_on_sending_is_seen() {
 }
 
 #[test]
-fn an_old_home_that_ends_the_transport_late_is_seen() {
+fn detects_a_late_dtls_alert_from_the_previous_home() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..10));
     wire.extend(connect(2, 5001, "b:y", None));
@@ -137,7 +139,7 @@ fn an_old_home_that_ends_the_transport_late_is_seen() {
 }
 
 #[test]
-fn an_address_that_moves_between_nodes_and_an_old_owner_are_told_apart() {
+fn floating_ip_holders_are_distinguished_by_mac_address() {
     // Both nodes use one IP address and one ICE session; only the interfaces differ.
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
@@ -150,8 +152,8 @@ fn an_address_that_moves_between_nodes_and_an_old_owner_are_told_apart() {
     let found = run([begun.clone(), taken.clone()].concat());
     assert!(found.hold());
     assert_eq!(found.moves, 1);
-    let woken = media(1, 5000, 7, 100..101);
-    assert_eq!(run([begun, taken, woken].concat()).older_after_newer, 1);
+    let stale = media(1, 5000, 7, 100..101);
+    assert_eq!(run([begun, taken, stale].concat()).older_after_newer, 1);
 }
 
 #[test]
@@ -159,7 +161,7 @@ fn sessions_whose_handshake_was_not_seen_are_checked_per_client() {
     let found = run(media(1, 5000, 7, 0..10));
     assert_eq!((found.unattributed, found.generations), (10, 0));
     assert!(found.hold());
-    // The same stream at another address of that client, another packet under an index.
+    // The same SSRC and index with a different payload, at another port of the same client.
     let again = datagram(1.0, 1, 5001, true, rtp(7, 9, &[9; 20]));
     let found = run([media(1, 5000, 7, 0..10), vec![again.clone()]].concat());
     assert_eq!(
@@ -167,11 +169,11 @@ fn sessions_whose_handshake_was_not_seen_are_checked_per_client() {
         (11, 1),
         "{found:?}"
     );
-    // Another client has other keys.
+    // A different client has different keys.
     let mut other = again;
     other.to = std::net::SocketAddrV4::new([10, 79, 0, 102].into(), 5001);
     assert!(run([media(1, 5000, 7, 0..10), vec![other]].concat()).hold());
-    // A session that was seen and goes on at another address on new streams.
+    // A known session continues at another port with new SSRCs.
     let begun = [connect(1, 5000, "a:x", Some(1)), media(1, 5000, 7, 0..10)].concat();
     let moved = [begun, media(1, 5001, 8, 0..10)].concat();
     assert!(run(moved.clone()).hold());
@@ -180,7 +182,7 @@ fn sessions_whose_handshake_was_not_seen_are_checked_per_client() {
 }
 
 #[test]
-fn reports_of_a_session_from_before_do_not_pass_for_those_of_a_new_one() {
+fn rtcp_to_an_unknown_address_does_not_inherit_a_key_generation() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.push(datagram(1.0, 1, 5000, true, rtcp(1, 7, &[1; 20])));
     wire.push(datagram(1.0, 1, 4000, true, rtcp(1, 7, &[2; 20])));
@@ -190,15 +192,15 @@ fn reports_of_a_session_from_before_do_not_pass_for_those_of_a_new_one() {
 }
 
 #[test]
-fn a_lent_path_is_no_older_home() {
+fn accepts_packets_proxied_by_the_previous_home() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
-        // The newer home's, by way of the older one.
+        // The previous home proxies the new home's packets.
         media(1, 5000, 7, 8300..8350),
         connect(2, 5001, "b:y", None),
         media(2, 5001, 7, 8351..8400),
-        // The last of them comes late.
+        // The last proxied packet arrives late.
         media(1, 5000, 7, 8350..8351),
     ];
     let found = run(wire.concat());
@@ -207,7 +209,7 @@ fn a_lent_path_is_no_older_home() {
 }
 
 #[test]
-fn an_old_home_that_sends_itself_beside_a_lent_path_is_seen() {
+fn detects_a_proxy_that_also_sends_its_own_packets() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -221,7 +223,7 @@ fn an_old_home_that_sends_itself_beside_a_lent_path_is_seen() {
 }
 
 #[test]
-fn an_index_used_on_a_lent_path_and_again_on_the_new_one_is_seen() {
+fn detects_index_reuse_between_the_proxied_and_the_direct_path() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -233,7 +235,7 @@ fn an_index_used_on_a_lent_path_and_again_on_the_new_one_is_seen() {
 }
 
 #[test]
-fn an_address_that_moves_to_an_earlier_home_and_that_home_itself_are_told_apart() {
+fn floating_ip_takeover_by_a_previous_home_requires_an_index_jump() {
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
             datagram.hardware = Hardware([2, 0, 0, 0, 0, node]);
@@ -247,21 +249,21 @@ fn an_address_that_moves_to_an_earlier_home_and_that_home_itself_are_told_apart(
         media(2, 5001, 7, 200..300),
     ]
     .concat();
-    // The second node dies, its address comes to the first, which goes on a step further.
+    // Node 2 dies. Node 1 takes its floating IP and continues with an index jump.
     let taken = as_node(1, media(2, 5001, 7, 8500..8600));
     let found = run([begun.clone(), taken.clone()].concat());
     assert!(found.hold(), "{found:?}");
     assert_eq!((found.moves, found.lent), (2, 0));
-    // Without a step it is an earlier home that goes on by itself.
-    let woken = as_node(1, media(2, 5001, 7, 300..301));
-    assert_eq!(run([begun.clone(), woken].concat()).older_after_newer, 1);
-    // And so is the second if it still lives.
+    // Without an index jump, node 1 counts as a stale home.
+    let stale = as_node(1, media(2, 5001, 7, 300..301));
+    assert_eq!(run([begun.clone(), stale].concat()).older_after_newer, 1);
+    // Node 2 counts as a stale home if it still sends after the takeover.
     let lives = media(2, 5001, 7, 300..302);
     assert_eq!(run([begun, taken, lives].concat()).older_after_newer, 2);
 }
 
 #[test]
-fn a_node_that_has_lent_a_path_and_has_the_client_again_is_its_home() {
+fn former_proxy_becomes_home_again_after_an_ice_restart() {
     let wire = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 0..100),
@@ -277,7 +279,7 @@ fn a_node_that_has_lent_a_path_and_has_the_client_again_is_its_home() {
 }
 
 #[test]
-fn records_and_reports_tell_a_moved_address_too() {
+fn dtls_sequence_jump_identifies_a_floating_ip_takeover() {
     let as_node = |node: u8, mut datagram: Datagram| {
         datagram.hardware = Hardware([2, 0, 0, 0, 0, node]);
         datagram
@@ -292,7 +294,7 @@ fn records_and_reports_tell_a_moved_address_too() {
     wire.extend(connect(2, 5001, "b:y", None));
     wire.extend(media(2, 5001, 7, 200..300));
     wire.push(record(5));
-    // The second node's address comes to the first.
+    // Node 1 takes node 2's floating IP.
     let mut taken = wire.clone();
     for index in 1..3 {
         taken.push(as_node(
@@ -309,37 +311,38 @@ fn records_and_reports_tell_a_moved_address_too() {
 }
 
 #[test]
-fn a_check_that_nobody_answers_brings_no_client_back() {
-    let honest = [
+fn unanswered_ice_check_does_not_change_the_home() {
+    let valid = [
         connect(1, 5000, "a:x", Some(1)),
         media(1, 5000, 7, 65_000..65_100),
         connect(2, 5000, "b:y", None),
         media(2, 5000, 7, 73_400..73_500),
     ]
     .concat();
-    // With the old node's fragment and the client's new one, or all of the new node's.
+    // The client checks the previous home with that node's ufrag, or with the new home's.
     for user in ["a:y", "b:y"] {
-        let mut wire = honest.clone();
+        let mut wire = valid.clone();
         wire.push(datagram(0.0, 1, 5000, false, stun(user, 9)));
         wire.extend(media(1, 5000, 7, 65_100..65_102));
         wire.extend(media(2, 5000, 7, 73_500..73_600));
         let found = run(wire);
-        // Two packets of the former home, none of the present one.
+        // Only the previous home's two packets are violations.
         assert_eq!(
             (found.older_after_newer, found.moves),
             (2, 1),
             "{user}: {found:?}"
         );
     }
-    let mut wire = honest;
+    let mut wire = valid;
     wire.extend(connect(1, 5000, "c:z", None));
     wire.extend(media(1, 5000, 7, 81_800..81_900));
     assert!(run(wire).hold());
 }
 
-/// A client that was cut off from its former home for a moment asks it in the session by which it came to the next one.
+/// After a short partition, the client also sends the new ICE session's checks to its previous
+/// home.
 #[test]
-fn who_passes_on_a_clients_checks_does_not_have_the_client_back() {
+fn proxying_ice_checks_does_not_make_a_node_the_home() {
     let record = |node: u8, number: u64| {
         let mut bytes = vec![23, 0xfe, 0xfd, 0, 1];
         bytes.extend(&number.to_be_bytes()[2..]);
@@ -350,7 +353,7 @@ fn who_passes_on_a_clients_checks_does_not_have_the_client_back() {
     wire.push(record(1, 5));
     wire.extend(connect(2, 5000, "b:y", None));
     wire.push(record(2, (1 << 24) + 6));
-    // By way of the former home, which lends its path: the node's answer, a record, a stream.
+    // The previous home proxies a STUN response, a DTLS record and a new stream.
     wire.extend(connect(1, 5000, "b:y", None));
     wire.push(record(1, (1 << 24) + 7));
     wire.extend(media(1, 5000, 8, 0..3));
@@ -359,16 +362,16 @@ fn who_passes_on_a_clients_checks_does_not_have_the_client_back() {
     let found = run(wire.clone());
     assert!(found.hold(), "{found:?}");
     assert_eq!((found.moves, found.lent), (1, 6));
-    // What the former home had begun is still its own.
+    // Packets on the previous home's own stream are still violations.
     wire.extend(media(1, 5000, 7, 100..102));
     wire.extend(media(2, 5000, 9, 50..60));
     let found = run(wire.clone());
     assert_eq!((found.older_after_newer, found.moves), (2, 1), "{found:?}");
     assert!(
-        found.told[0].contains("10.79.0.2:7882 (2) to port 5000 serves"),
+        found.violations[0].contains("10.79.0.2:7882 (2) to port 5000 serves"),
         "{found:?}"
     );
-    // The client comes back for good, and asks the node that lends now later.
+    // The client returns to node 1. Node 2 responds second, as the proxy.
     wire.truncate(wire.len() - 12);
     wire.extend(connect(1, 5000, "c:z", None));
     wire.extend(connect(2, 5000, "c:z", None));
