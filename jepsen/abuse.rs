@@ -11,16 +11,16 @@
 
 pub(crate) mod attack;
 mod call;
-mod media;
 mod log_injection;
+mod media;
 mod process;
 mod replay;
 mod report;
+mod resources;
 mod scenario;
 mod settings;
 mod stalls;
 mod testbed;
-mod resources;
 mod writer;
 
 use std::net::Ipv4Addr;
@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::{Verdict, lab, say};
+use crate::{Verdict, lab, print_line};
 use report::{AbuseReport, Measurements};
 use scenario::Scenario;
 use testbed::Testbed;
@@ -63,7 +63,7 @@ const BASELINE_ATTEMPTS: u32 = 5;
 /// Runs the scenarios, all of them by default.
 pub(crate) async fn run(options: Options) -> Result<Verdict> {
     if options.lab.is_none() {
-        return lab::play_local().await;
+        return lab::reexec_local().await;
     }
     process::raise_priority();
     tokio::task::block_in_place(|| run_scenarios(&options))
@@ -91,7 +91,7 @@ fn run_scenarios(options: &Options) -> Result<Verdict> {
             },
         };
         let (result, ready) = run_scenario(ready, scenario, seconds);
-        say(&result.line());
+        print_line(&result.line());
         if result.violations.is_empty() {
             testbed = Some(ready);
         } else {
@@ -102,12 +102,12 @@ fn run_scenarios(options: &Options) -> Result<Verdict> {
         // Write after each scenario, so that an interrupted run leaves a partial report.
         report.write(&options.reports.join("report.json"))?;
     }
-    say(&report.table());
+    print_line(&report.table());
     Ok(Verdict::of(report.violations(), false))
 }
 
 fn busy() -> Verdict {
-    Verdict::Vacuous(format!(
+    Verdict::Inconclusive(format!(
         "media pauses for over {IDLE_SILENCE_MAX_MS} ms without any attack: this machine is too busy"
     ))
 }
@@ -120,16 +120,20 @@ fn start_with_baseline() -> Result<Option<(Testbed, Measurements)>> {
             std::thread::sleep(Duration::from_secs(3))
         });
         if idle.violations.is_empty() && idle.silence_ms < IDLE_SILENCE_MAX_MS {
-            say(&idle.line());
+            print_line(&idle.line());
             return Ok(Some((testbed, idle)));
         }
-        say(&format!("not idle yet: {}", idle.line()));
+        print_line(&format!("not idle yet: {}", idle.line()));
     }
     Ok(None)
 }
 
 /// Runs one scenario. A harness error counts as a violation.
-fn run_scenario(mut testbed: Testbed, scenario: Scenario, seconds: Duration) -> (Measurements, Testbed) {
+fn run_scenario(
+    mut testbed: Testbed,
+    scenario: Scenario,
+    seconds: Duration,
+) -> (Measurements, Testbed) {
     let mut failure = None;
     let mut summary = Vec::new();
     let mut result = testbed.observe(scenario, |testbed| {

@@ -11,7 +11,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Outcome of a server API call.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum CallOutcome {
     /// The call succeeded with this response.
     Done(Value),
     /// The call had no effect: it was rejected or never sent. Holds the error code and message.
@@ -53,7 +53,7 @@ impl Api {
     }
 
     /// Calls a method of `RoomService` with every grant for `room`.
-    pub(crate) fn call(&self, method: &str, room: &str, body: &Value) -> Answer {
+    pub(crate) fn call(&self, method: &str, room: &str, body: &Value) -> CallOutcome {
         let grants = json!({
             "roomCreate": true, "roomList": true, "roomAdmin": true, "room": room,
         });
@@ -66,24 +66,24 @@ impl Api {
         let mut answer = match sent {
             Ok(answer) => answer,
             Err(failure) if was_never_sent(&failure) => {
-                return Answer::Refused("unreachable".to_owned(), failure.to_string());
+                return CallOutcome::Refused("unreachable".to_owned(), failure.to_string());
             }
-            Err(failure) => return Answer::Unknown(failure.to_string()),
+            Err(failure) => return CallOutcome::Unknown(failure.to_string()),
         };
         let status = answer.status();
         let value: Value = match answer.body_mut().read_json() {
             Ok(value) => value,
-            Err(failure) => return Answer::Unknown(format!("{status}: {failure}")),
+            Err(failure) => return CallOutcome::Unknown(format!("{status}: {failure}")),
         };
         if status.is_success() {
-            return Answer::Done(value);
+            return CallOutcome::Done(value);
         }
         let code = value["code"].as_str().unwrap_or_default().to_owned();
         let text = value["msg"].as_str().unwrap_or_default().to_owned();
         if REFUSALS.contains(&code.as_str()) {
-            Answer::Refused(code, text)
+            CallOutcome::Refused(code, text)
         } else {
-            Answer::Unknown(format!("{code}: {text}"))
+            CallOutcome::Unknown(format!("{code}: {text}"))
         }
     }
 }

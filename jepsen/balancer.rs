@@ -26,7 +26,7 @@ use crate::clock::{Ms, now_ms};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(300);
-/// Health check timeout while no node is expected to hang. See [`Fronts::expect_silence`].
+/// Health check timeout while no node is expected to hang. See [`LoadBalancer::expect_silence`].
 const CHECK_TIMEOUT_RELAXED: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time that a connection waits for a healthy node. The Python and Node SDKs time out after 5 s.
@@ -36,7 +36,7 @@ const HEAD_MAX: usize = 32 * 1024;
 
 /// The kind of request on a new connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Ask {
+pub(crate) enum RequestKind {
     /// A new session.
     Join,
     /// Resumption of an existing session.
@@ -47,11 +47,11 @@ pub(crate) enum Ask {
 
 /// A connection that a client opened.
 #[derive(Clone, Debug)]
-pub(crate) struct Knock {
+pub(crate) struct ConnectAttempt {
     pub(crate) at: Ms,
     pub(crate) client: usize,
     pub(crate) node: u64,
-    pub(crate) ask: Ask,
+    pub(crate) request: RequestKind,
 }
 
 /// A change in a node's health check result.
@@ -64,7 +64,7 @@ pub(crate) struct HealthChange {
 
 /// The load balancer, with one listener per client. Connection tasks share its state and lock it
 /// only briefly.
-pub(crate) struct Fronts {
+pub(crate) struct LoadBalancer {
     shared: Arc<Shared>,
     ports: Vec<u16>,
     _tasks: JoinSet<()>,
@@ -82,11 +82,11 @@ struct Shared {
     is_refusing: AtomicBool,
     rebalance: Notify,
     preferred: Mutex<Vec<u64>>,
-    knocks: Mutex<Vec<Knock>>,
+    attempts: Mutex<Vec<ConnectAttempt>>,
     health_changes: Mutex<Vec<HealthChange>>,
 }
 
-impl Fronts {
+impl LoadBalancer {
     /// Opens one listener per client on `address`. `preferred` holds each client's node.
     pub(crate) async fn open(
         address: IpAddr,
@@ -105,7 +105,7 @@ impl Fronts {
             is_refusing: AtomicBool::new(false),
             rebalance: Notify::new(),
             preferred: Mutex::new(preferred),
-            knocks: Mutex::default(),
+            attempts: Mutex::default(),
             health_changes: Mutex::default(),
         });
         let mut tasks = JoinSet::new();
@@ -131,8 +131,8 @@ impl Fronts {
     }
 
     /// Sets the preferred node for a client's next connection.
-    pub(crate) fn want(&self, client: usize, node: u64) {
-        self.shared.preferred.lock().expect("no holder panics")[client] = node;
+    pub(crate) fn set_preferred(&self, client: usize, node: u64) {
+        self.shared.preferred.lock().expect("lock is not poisoned")[client] = node;
     }
 
     /// Simulates a power loss or its end. Existing connections are reset when the power returns.
@@ -156,7 +156,7 @@ impl Fronts {
     }
 
     /// Resets the connections that do not lead to their client's preferred node.
-    pub(crate) fn reset_strays(&self) {
+    pub(crate) fn rebalance(&self) {
         self.shared.rebalance.notify_waiters();
     }
 
@@ -166,18 +166,22 @@ impl Fronts {
     }
 
     /// Returns the connections opened since `at`.
-    pub(crate) fn knocks_since(&self, at: Ms) -> Vec<Knock> {
-        let knocks = self.shared.knocks.lock().expect("no holder panics");
-        knocks
+    pub(crate) fn attempts_since(&self, at: Ms) -> Vec<ConnectAttempt> {
+        let attempts = self.shared.attempts.lock().expect("lock is not poisoned");
+        attempts
             .iter()
-            .filter(|knock| knock.at >= at)
+            .filter(|attempt| attempt.at >= at)
             .cloned()
             .collect()
     }
 
     /// Returns the first time since `at` that `node` was marked down.
     pub(crate) fn marked_down_since(&self, node: u64, at: Ms) -> Option<Ms> {
-        let health_changes = self.shared.health_changes.lock().expect("no holder panics");
+        let health_changes = self
+            .shared
+            .health_changes
+            .lock()
+            .expect("lock is not poisoned");
         health_changes
             .iter()
             .find(|change| change.node == node && !change.up && change.at >= at)
@@ -220,7 +224,11 @@ async fn check(shared: Arc<Shared>, index: usize) {
                 node: index as u64 + 1,
                 up: healthy,
             };
-            shared.health_changes.lock().expect("no holder panics").push(change);
+            shared
+                .health_changes
+                .lock()
+                .expect("lock is not poisoned")
+                .push(change);
         }
     }
 }
@@ -264,19 +272,23 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
         return;
     };
     let _ = node_side.set_nodelay(true);
-    let knock = Knock {
+    let attempt = ConnectAttempt {
         at: now_ms(),
         client,
         node,
-        ask: classify(&head),
+        request: classify(&head),
     };
-    shared.knocks.lock().expect("no holder panics").push(knock);
+    shared
+        .attempts
+        .lock()
+        .expect("lock is not poisoned")
+        .push(attempt);
     let (mut responsive, mut power) = (shared.responsive.subscribe(), shared.power.subscribe());
     let carried = async {
         node_side.write_all(&head).await?;
         tokio::io::copy_bidirectional(&mut client_side, &mut node_side).await
     };
-    let is_fallback = shared.preferred.lock().expect("no holder panics")[client] != node;
+    let is_fallback = shared.preferred.lock().expect("lock is not poisoned")[client] != node;
     let ended = tokio::select! {
         biased;
         _ = power.wait_for(|on| !*on) => false,
@@ -322,7 +334,7 @@ async fn connect(shared: &Shared, client: usize) -> (u64, TcpStream) {
 }
 
 async fn attempt(shared: &Shared, client: usize) -> Option<(u64, TcpStream)> {
-    let preferred = shared.preferred.lock().expect("no holder panics")[client];
+    let preferred = shared.preferred.lock().expect("lock is not poisoned")[client];
     let count = shared.nodes.len();
     for step in 0..count {
         let index = (index_of(preferred) + step) % count;
@@ -338,13 +350,13 @@ async fn attempt(shared: &Shared, client: usize) -> Option<(u64, TcpStream)> {
 }
 
 /// Classifies a request line. Protocol v0 marks a resume in the query, and v1 in the join request.
-fn classify(head: &[u8]) -> Ask {
+fn classify(head: &[u8]) -> RequestKind {
     let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
     let target = line.split(' ').nth(1).unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     if path != "/rtc" && path != "/rtc/v1" {
-        return Ask::Other;
+        return RequestKind::Other;
     }
     let value = |name: &str| {
         query.split('&').find_map(|pair| {
@@ -354,7 +366,11 @@ fn classify(head: &[u8]) -> Ask {
     };
     let resumes = value("reconnect").is_some_and(|value| value == "1" || value == "true")
         || value("join_request").is_some_and(|text| is_reconnect(text).unwrap_or(false));
-    if resumes { Ask::Resume } else { Ask::Join }
+    if resumes {
+        RequestKind::Resume
+    } else {
+        RequestKind::Join
+    }
 }
 
 fn is_reconnect(text: &str) -> Result<bool> {
@@ -399,13 +415,19 @@ mod tests {
     #[test]
     fn classify_distinguishes_resume_from_join() {
         let line = |target: String| classify(format!("GET {target} HTTP/1.1\r\n").as_bytes());
-        assert_eq!(line("/rtc?reconnect=1&sid=x".into()), Ask::Resume);
-        assert_eq!(line("/rtc?auto_subscribe=1".into()), Ask::Join);
+        assert_eq!(line("/rtc?reconnect=1&sid=x".into()), RequestKind::Resume);
+        assert_eq!(line("/rtc?auto_subscribe=1".into()), RequestKind::Join);
         let (back, new) = (request(true), request(false));
-        assert_eq!(line(format!("/rtc/v1?join_request={back}")), Ask::Resume);
-        assert_eq!(line(format!("/rtc/v1?join_request={new}")), Ask::Join);
-        assert_eq!(line("/rtc/validate?reconnect=1".into()), Ask::Other);
-        assert_eq!(line("/rtc/v1?join_request=%%%".into()), Ask::Join);
+        assert_eq!(
+            line(format!("/rtc/v1?join_request={back}")),
+            RequestKind::Resume
+        );
+        assert_eq!(
+            line(format!("/rtc/v1?join_request={new}")),
+            RequestKind::Join
+        );
+        assert_eq!(line("/rtc/validate?reconnect=1".into()), RequestKind::Other);
+        assert_eq!(line("/rtc/v1?join_request=%%%".into()), RequestKind::Join);
     }
 
     #[tokio::test]
@@ -433,26 +455,27 @@ mod tests {
             };
         let (first, first_serves) = node(b"one").await?;
         let (second, _second_serves) = node(b"two").await?;
-        let fronts = Fronts::open([127, 0, 0, 1].into(), vec![first, second], vec![1]).await?;
-        let ask = async || -> Result<(TcpStream, Vec<u8>)> {
-            let mut stream = TcpStream::connect(("127.0.0.1", fronts.port(0))).await?;
+        let balancer =
+            LoadBalancer::open([127, 0, 0, 1].into(), vec![first, second], vec![1]).await?;
+        let request = async || -> Result<(TcpStream, Vec<u8>)> {
+            let mut stream = TcpStream::connect(("127.0.0.1", balancer.port(0))).await?;
             stream.write_all(b"GET /rtc HTTP/1.1\r\n\r\n").await?;
             let mut name = vec![0; 3];
             stream.read_exact(&mut name).await?;
             Ok((stream, name))
         };
-        let (mut open, name) = ask().await?;
+        let (mut open, name) = request().await?;
         assert_eq!(name, b"one");
         let killed = now_ms();
         first_serves.abort();
         let broken = tokio::time::timeout(Duration::from_secs(5), open.read(&mut [0; 8])).await?;
         assert!(broken.is_err() || broken.is_ok_and(|count| count == 0));
-        assert_eq!(ask().await?.1, b"two");
+        assert_eq!(request().await?.1, b"two");
         assert!(
-            fronts
-                .knocks_since(killed)
+            balancer
+                .attempts_since(killed)
                 .iter()
-                .all(|knock| knock.node == 2)
+                .all(|attempt| attempt.node == 2)
         );
         Ok(())
     }

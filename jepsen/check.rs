@@ -6,6 +6,7 @@
 pub(crate) mod convergence;
 pub(crate) mod coverage;
 pub(crate) mod data;
+pub(crate) mod durability;
 pub(crate) mod feed;
 pub(crate) mod leak;
 pub(crate) mod media;
@@ -23,11 +24,11 @@ const LISTED_MAX: usize = 20;
 
 /// One checker's result for a run.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct Opinion {
+pub(crate) struct CheckResult {
     /// Name of the checker.
-    pub(crate) judge: &'static str,
+    pub(crate) checker: &'static str,
     /// Summary of the checked data, such as "12,000 operations on 90 keys".
-    pub(crate) looked_at: String,
+    pub(crate) summary: String,
     /// The first violations, up to `LISTED_MAX`.
     pub(crate) violations: Vec<String>,
     /// Total number of violations.
@@ -36,11 +37,11 @@ pub(crate) struct Opinion {
     pub(crate) undecided: Vec<String>,
 }
 
-impl Opinion {
+impl CheckResult {
     /// Creates a result without violations.
-    pub(crate) fn new(judge: &'static str) -> Self {
+    pub(crate) fn new(checker: &'static str) -> Self {
         Self {
-            judge,
+            checker,
             ..Self::default()
         }
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::nemesis::{self, Class};
-use crate::net::End;
+use crate::nemesis::{self, FaultClass};
+use crate::net::Host;
 use crate::net::emulator::Emulator;
 use crate::net::impairment::{Impairment, between};
 use crate::net::tun;
@@ -63,26 +63,26 @@ impl Capability {
         }
     }
 
-    fn of(class: Class) -> &'static [Self] {
+    fn of(class: FaultClass) -> &'static [Self] {
         match class {
-            Class::Kill
-            | Class::Pause
-            | Class::Replace
-            | Class::SnapshotCatchUp
-            | Class::RollingRestart
-            | Class::Drain
-            | Class::LeaderTransfer
-            | Class::FlippedBit => &[],
-            Class::ClockJump
-            | Class::ClockDrift
-            | Class::TornTail
-            | Class::WriteError
-            | Class::SyncError
-            | Class::SlowDisk
-            | Class::StalledDisk => &[Self::Shim],
-            Class::DiskFull => &[Self::Disks, Self::Shim],
-            Class::PowerOne | Class::PowerQuorum | Class::PowerAll => &[Self::Disks],
-            Class::CpuStarved | Class::MemoryStarved => &[Self::ControlGroups],
+            FaultClass::Kill
+            | FaultClass::Pause
+            | FaultClass::Replace
+            | FaultClass::SnapshotCatchUp
+            | FaultClass::RollingRestart
+            | FaultClass::Drain
+            | FaultClass::LeaderTransfer
+            | FaultClass::FlippedBit => &[],
+            FaultClass::ClockJump
+            | FaultClass::ClockDrift
+            | FaultClass::TornTail
+            | FaultClass::WriteError
+            | FaultClass::SyncError
+            | FaultClass::SlowDisk
+            | FaultClass::StalledDisk => &[Self::Shim],
+            FaultClass::DiskFull => &[Self::Disks, Self::Shim],
+            FaultClass::PowerOne | FaultClass::PowerQuorum | FaultClass::PowerAll => &[Self::Disks],
+            FaultClass::CpuStarved | FaultClass::MemoryStarved => &[Self::ControlGroups],
             _ => &[Self::Tun],
         }
     }
@@ -98,7 +98,9 @@ impl Doctor {
     /// Probes every capability.
     pub(crate) fn examine() -> Self {
         let found = Capability::ALL.map(|capability| {
-            let missing = examine(capability).err().map(|failure| format!("{failure:#}"));
+            let missing = examine(capability)
+                .err()
+                .map(|failure| format!("{failure:#}"));
             (capability, missing)
         });
         Self {
@@ -107,7 +109,7 @@ impl Doctor {
     }
 
     /// Why a fault cannot be injected here.
-    pub(crate) fn missing(&self, class: Class) -> Option<String> {
+    pub(crate) fn missing(&self, class: FaultClass) -> Option<String> {
         Capability::of(class).iter().find_map(|capability| {
             let why = self.found.get(capability)?.as_ref()?;
             Some(format!("{}: {why}", capability.describe().0))
@@ -116,7 +118,7 @@ impl Doctor {
 
     /// Every fault that cannot be injected, and why.
     pub(crate) fn not_covered(&self) -> Vec<String> {
-        Class::all()
+        FaultClass::all()
             .into_iter()
             .filter_map(|class| Some(format!("{}: {}", class.name(), self.missing(class)?)))
             .collect()
@@ -134,7 +136,7 @@ impl Doctor {
                 .map_or_else(|| "yes".to_owned(), |why| format!("MISSING: {why}"));
             text.push_str(&format!("{name:34} {purpose:40} {here}\n"));
         }
-        let classes = Class::all();
+        let classes = FaultClass::all();
         let not_covered = self.not_covered();
         text.push_str(&format!(
             "\n{} of {} kinds of faults can be injected\n",
@@ -193,7 +195,7 @@ fn examine(capability: Capability) -> Result<()> {
         Capability::Shim => shim(),
         Capability::ControlGroups => control_group(),
         Capability::RealTime => {
-            let thread = std::thread::spawn(crate::net::tun::go_first);
+            let thread = std::thread::spawn(crate::net::tun::set_realtime_priority);
             let allowed = thread.join().unwrap_or(false);
             ensure!(allowed, "SCHED_FIFO is not allowed");
             Ok(())
@@ -208,26 +210,26 @@ fn examine(capability: Capability) -> Result<()> {
 fn emulator() -> Result<()> {
     let (one, other) = (TempNamespace::new("b")?, TempNamespace::new("c")?);
     let namespaces = [
-        (one.0.clone(), vec![End(1)]),
-        (other.0.clone(), vec![End(2)]),
+        (one.0.clone(), vec![Host(1)]),
+        (other.0.clone(), vec![Host(2)]),
     ];
     let emulator = Emulator::start(&namespaces, 1)?;
-    let socket = |namespace: &TempNamespace, end: End| -> Result<UdpSocket> {
-        let socket = tun::inside(&namespace.0, move || UdpSocket::bind((end.address(), 9)))??;
+    let socket = |namespace: &TempNamespace, host: Host| -> Result<UdpSocket> {
+        let socket = tun::inside(&namespace.0, move || UdpSocket::bind((host.address(), 9)))??;
         socket.set_read_timeout(Some(Duration::from_millis(500)))?;
         Ok(socket)
     };
-    let (from, to) = (socket(&one, End(1))?, socket(&other, End(2))?);
+    let (from, to) = (socket(&one, Host(1))?, socket(&other, Host(2))?);
     let mut number = 0;
     let mut ping = || {
         number += 1;
-        let sent = from.send_to(&[number], (End(2).address(), 9));
+        let sent = from.send_to(&[number], (Host(2).address(), 9));
         let mut bytes = [0];
         sent.is_ok() && to.recv(&mut bytes).is_ok() && bytes == [number]
     };
     ensure!(ping(), "no packet passes the emulator");
     let control = emulator.control();
-    let cut = control.impair(between(&[End(1)], &[End(2)]), Impairment::CUT);
+    let cut = control.impair(between(&[Host(1)], &[Host(2)]), Impairment::CUT);
     ensure!(!ping(), "a packet passes a cut link");
     drop(cut);
     ensure!(ping(), "no packet passes a healed link");
@@ -272,16 +274,18 @@ mod tests {
 
     #[test]
     fn missing_capability_marks_its_faults_as_not_covered() {
-        let mut found: BTreeMap<Capability, Option<String>> =
-            Capability::ALL.iter().map(|capability| (*capability, None)).collect();
+        let mut found: BTreeMap<Capability, Option<String>> = Capability::ALL
+            .iter()
+            .map(|capability| (*capability, None))
+            .collect();
         let doctor = Doctor {
             found: found.clone(),
         };
         assert!(doctor.all_available() && doctor.not_covered().is_empty());
         found.insert(Capability::Disks, Some("no loop devices".to_owned()));
         let doctor = Doctor { found };
-        assert!(doctor.missing(Class::PowerAll).is_some());
-        assert!(doctor.missing(Class::Kill).is_none());
+        assert!(doctor.missing(FaultClass::PowerAll).is_some());
+        assert!(doctor.missing(FaultClass::Kill).is_none());
         assert_eq!(doctor.not_covered().len(), 4);
         assert!(
             doctor

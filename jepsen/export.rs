@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 
 use crate::history::{self, edn};
-use crate::{Verdict, say};
+use crate::{Verdict, print_line};
 
 /// Options of `chaos export`.
 #[derive(Args, Clone, Debug)]
@@ -42,10 +42,10 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
     } else {
         history::write(&options.to, &merged)?;
     }
-    say(&format!(
+    print_line(&format!(
         "{} lines in {}",
         merged.len(),
         options.to.display()
     ));
-    Ok(Verdict::Told(Some(0)))
+    Ok(Verdict::Exit(Some(0)))
 }

@@ -7,13 +7,13 @@
 //! a [`Lab`](crate::lab::Lab).
 
 pub(crate) mod agents;
+pub(crate) mod checker;
 mod detection;
 mod faults;
 mod firewall;
-pub(crate) mod judge;
 pub(crate) mod report;
 pub(crate) mod run;
-pub(crate) mod stage;
+pub(crate) mod testbed;
 
 use std::path::PathBuf;
 
@@ -24,7 +24,7 @@ use crate::Verdict;
 use crate::lab::{self, Names};
 use faults::Fault;
 use firewall::MediaPath;
-use stage::Cast;
+use testbed::ClientMix;
 
 /// Options of `chaos failover`.
 #[derive(Args, Clone, Debug)]
@@ -75,8 +75,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    fn cast(&self) -> Cast {
-        Cast {
+    fn client_mix(&self) -> ClientMix {
+        ClientMix {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
@@ -90,6 +90,6 @@ impl Options {
 pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
     match options.lab {
         Some(lab) => run::run(options, Names(lab), out).await,
-        None => lab::play_in(options.cast().clients()).await,
+        None => lab::reexec_bridged(options.client_mix().clients()).await,
     }
 }

@@ -110,7 +110,7 @@ impl History {
         version: Option<u64>,
         error: Option<String>,
     ) {
-        let mut operations = self.operations.lock().expect("no holder panics");
+        let mut operations = self.operations.lock().expect("lock is not poisoned");
         let time = u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let index = operations.len() as u64;
         operations.push(Operation {
@@ -134,18 +134,21 @@ impl History {
 
     /// Returns the number of entries.
     pub(crate) fn len(&self) -> usize {
-        self.operations.lock().expect("no holder panics").len()
+        self.operations.lock().expect("lock is not poisoned").len()
     }
 
     /// Returns the entries from index `from` on.
     pub(crate) fn since(&self, from: usize) -> Vec<Operation> {
-        let operations = self.operations.lock().expect("no holder panics");
+        let operations = self.operations.lock().expect("lock is not poisoned");
         operations.get(from..).unwrap_or_default().to_vec()
     }
 
     /// Returns a copy of all entries.
     pub(crate) fn operations(&self) -> Vec<Operation> {
-        self.operations.lock().expect("no holder panics").clone()
+        self.operations
+            .lock()
+            .expect("lock is not poisoned")
+            .clone()
     }
 
     /// Writes the history as JSON lines.

@@ -14,9 +14,9 @@ use anyhow::{Context, Result};
 use testkit::cluster::{Cluster, wait};
 
 use crate::history::{History, Kind};
-use crate::probe::{Probe, Stillness};
-use crate::workload::{Survey, Worker};
-use crate::{Verdict, checker, say};
+use crate::probe::{GapStats, Probe};
+use crate::workload::{FinalState, Worker};
+use crate::{Verdict, check::durability, print_line};
 
 /// Maximum time from the kill until a new join succeeds.
 const RECOVERY_MAX: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
                 recovery,
                 media,
             } => (violations, recovery, media),
-            Round::Vacuous(why) => return Ok(Verdict::Vacuous(why)),
+            Round::Inconclusive(why) => return Ok(Verdict::Inconclusive(why)),
         };
         violations.extend(found);
         recoveries.push(recovery);
@@ -52,7 +52,7 @@ pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
     print_percentiles("longest media gap between the followers", silences);
     cluster.stop()?;
     Ok(if violations.is_empty() {
-        Verdict::Holds
+        Verdict::Passed
     } else {
         Verdict::Violated(violations)
     })
@@ -61,7 +61,7 @@ pub(crate) async fn run(rounds: u32, out: Option<&Path>) -> Result<Verdict> {
 fn print_percentiles(what: &str, mut times: Vec<Duration>) {
     times.sort();
     if let (Some(median), Some(max)) = (times.get(times.len() / 2), times.last()) {
-        say(&format!(
+        print_line(&format!(
             "{what}: n {}, p50 {median:?}, max {max:?}",
             times.len()
         ));
@@ -72,9 +72,9 @@ enum Round {
     Checked {
         violations: Vec<String>,
         recovery: Duration,
-        media: Stillness,
+        media: GapStats,
     },
-    Vacuous(String),
+    Inconclusive(String),
 }
 
 async fn run_round(cluster: &mut Cluster, round: u32, history: &History) -> Result<Round> {
@@ -119,7 +119,7 @@ async fn run_round(cluster: &mut Cluster, round: u32, history: &History) -> Resu
     let killed = Instant::now();
     cluster.node(leader).kill()?;
     tokio::time::sleep(Duration::from_secs(4)).await;
-    let media = tokio::task::block_in_place(|| probe.stop())?.stillness(killed);
+    let media = tokio::task::block_in_place(|| probe.stop())?.gap_stats(killed);
     stop.store(true, Ordering::Relaxed);
     let mut clients = Vec::new();
     for joiner in joiners {
@@ -130,13 +130,13 @@ async fn run_round(cluster: &mut Cluster, round: u32, history: &History) -> Resu
     }
 
     let survivor = (1..=3).find(|id| *id != leader).context("two survive")?;
-    let found = Survey::read(&cluster.node(survivor).url, &room)?;
+    let found = FinalState::read(&cluster.node(survivor).url, &room)?;
     let operations = history.operations();
     let [joins, publishes, writes] =
-        ["join", "publish", "write"].map(|f| checker::acknowledged(&operations, f));
+        ["join", "publish", "write"].map(|f| durability::acknowledged(&operations, f));
     let mut violations = found.check(&operations);
     violations.extend(check_media(&media));
-    let recovery = checker::recovery_ns(&operations, "join", fault).map(Duration::from_nanos);
+    let recovery = durability::recovery_ns(&operations, "join", fault).map(Duration::from_nanos);
     for client in clients {
         client.leave().await;
     }
@@ -149,7 +149,7 @@ async fn run_round(cluster: &mut Cluster, round: u32, history: &History) -> Resu
     );
 
     if joins < 5 || publishes < 5 || writes < 20 {
-        return Ok(Round::Vacuous(format!(
+        return Ok(Round::Inconclusive(format!(
             "only {joins} joins, {publishes} publishes, {writes} writes"
         )));
     }
@@ -164,7 +164,7 @@ async fn run_round(cluster: &mut Cluster, round: u32, history: &History) -> Resu
     if recovery > RECOVERY_MAX {
         violations.push(format!("joins recovered only after {recovery:?}"));
     }
-    say(&format!(
+    print_line(&format!(
         "round {round}: leader {leader} killed, joins recover after {recovery:?}, media between the followers silent for \
          {:?} at most (gap {:?}, {} breaks in {} packets); {joins} joins, {publishes} publishes, \
          {writes} writes acknowledged, {} violations",
@@ -181,7 +181,7 @@ async fn run_round(cluster: &mut Cluster, round: u32, history: &History) -> Resu
     })
 }
 
-fn check_media(media: &Stillness) -> Vec<String> {
+fn check_media(media: &GapStats) -> Vec<String> {
     let mut violations = Vec::new();
     if media.silence >= SILENCE_MAX {
         violations.push(format!(

@@ -17,7 +17,7 @@ use crate::Verdict;
 pub(crate) const NODES: u64 = 3;
 
 /// Niceness steps by which nodes are prioritized over SDK clients and other processes.
-pub(crate) const AHEAD: i8 = 5;
+pub(crate) const PRIORITY_BOOST: i8 = 5;
 
 /// Namespace names, derived from an ID that the parent and child processes share.
 #[derive(Clone, Copy)]
@@ -175,17 +175,17 @@ impl Lab {
 }
 
 /// Creates bridged namespaces and re-executes this program with `--lab` in the bridge's namespace.
-pub(crate) async fn play_in(clients: usize) -> Result<Verdict> {
-    Lab::new(clients)?.reexec(-AHEAD, &[], &[]).await
+pub(crate) async fn reexec_bridged(clients: usize) -> Result<Verdict> {
+    Lab::new(clients)?.reexec(-PRIORITY_BOOST, &[], &[]).await
 }
 
 /// Creates unconnected namespaces and re-executes this program in them at a low priority.
-pub(crate) async fn play_bare(nodes: u64, extra_args: &[String]) -> Result<Verdict> {
-    play_bare_with(nodes, extra_args, &[]).await
+pub(crate) async fn reexec_bare(nodes: u64, extra_args: &[String]) -> Result<Verdict> {
+    reexec_bare_with(nodes, extra_args, &[]).await
 }
 
-/// Like [`play_bare`], with additional environment variables.
-pub(crate) async fn play_bare_with(
+/// Like [`reexec_bare`], with additional environment variables.
+pub(crate) async fn reexec_bare_with(
     nodes: u64,
     extra_args: &[String],
     environment: &[(&str, String)],
@@ -193,17 +193,17 @@ pub(crate) async fn play_bare_with(
     Lab::bare(nodes)?.reexec(10, extra_args, environment).await
 }
 
-/// Like [`play_in`], but leaves the node and client namespaces for the emulator to connect.
-pub(crate) async fn play_apart(nodes: u64, clients: usize) -> Result<Verdict> {
+/// Like [`reexec_bridged`], but leaves the node and client namespaces for the emulator to connect.
+pub(crate) async fn reexec_emulated(nodes: u64, clients: usize) -> Result<Verdict> {
     let mut lab = Lab::bare(nodes)?;
     for index in 0..clients {
         lab.add(&lab.names.client(index))?;
     }
-    lab.reexec(-AHEAD, &[], &[]).await
+    lab.reexec(-PRIORITY_BOOST, &[], &[]).await
 }
 
 /// Re-executes this program in one namespace in which all addresses of 10.79.0.0/16 are local.
-pub(crate) async fn play_local() -> Result<Verdict> {
+pub(crate) async fn reexec_local() -> Result<Verdict> {
     let lab = Lab::bare(0)?;
     let switch = lab.names.switch();
     let net = "10.79.0.0/16";
@@ -222,7 +222,7 @@ impl Lab {
         let mut child = tokio::process::Command::new("nice")
             .args(["-n", &niceness.to_string()])
             .args(["ip", "netns", "exec", &self.names.switch()])
-            .arg(std::env::current_exe().context("where is this program?")?)
+            .arg(std::env::current_exe().context("cannot locate the current executable")?)
             .args(std::env::args_os().skip(1))
             .args(["--lab", &self.names.0.to_string()])
             .args(extra_args)
@@ -231,13 +231,13 @@ impl Lab {
             .spawn()
             .context("ip (package iproute2)")?;
         let mut terminate = signal(SignalKind::terminate())?;
-        let ended = || Verdict::Vacuous("interrupted by a signal".to_owned());
+        let ended = || Verdict::Inconclusive("interrupted by a signal".to_owned());
         let status = tokio::select! {
             status = child.wait() => status?,
             _ = terminate.recv() => return Ok(ended()),
             _ = tokio::signal::ctrl_c() => return Ok(ended()),
         };
-        Ok(Verdict::Told(status.code()))
+        Ok(Verdict::Exit(status.code()))
     }
 }
 

@@ -7,19 +7,18 @@
 
 mod abuse;
 mod api;
+mod balancer;
 mod check;
-mod checker;
 mod clock;
 mod doctor;
 mod export;
 mod failover;
-mod front;
 mod history;
 mod kill_leader;
 mod lab;
 mod nemesis;
 mod net;
-mod outside;
+mod porcupine;
 mod power;
 mod probe;
 mod regions;
@@ -87,22 +86,22 @@ enum Command {
 /// Verdict of a run.
 enum Verdict {
     /// All checks passed with sufficient coverage.
-    Holds,
+    Passed,
     /// The run found these violations.
     Violated(Vec<String>),
     /// The run found these violations, but `--report-only` is set.
     Reported(Vec<String>),
     /// The run is inconclusive for this reason.
-    Vacuous(String),
+    Inconclusive(String),
     /// The result is already printed, for example by a child process. Holds the exit code.
-    Told(Option<i32>),
+    Exit(Option<i32>),
 }
 
 impl Verdict {
     /// Returns the verdict for a run with these violations.
     fn of(violations: Vec<String>, report_only: bool) -> Self {
         match (violations.is_empty(), report_only) {
-            (true, _) => Self::Holds,
+            (true, _) => Self::Passed,
             (false, true) => Self::Reported(violations),
             (false, false) => Self::Violated(violations),
         }
@@ -113,7 +112,9 @@ impl Verdict {
 async fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let verdict = match arguments.command {
-        Command::KillLeader { rounds } => kill_leader::run(rounds, arguments.out.as_deref()).await?,
+        Command::KillLeader { rounds } => {
+            kill_leader::run(rounds, arguments.out.as_deref()).await?
+        }
         Command::Failover(options) => failover::run(options, arguments.out).await?,
         Command::RollingUpgrade(options) => rolling::run(options, arguments.out).await?,
         Command::PowerLoss(options) => power::run(options, arguments.out).await?,
@@ -134,18 +135,18 @@ async fn main() -> anyhow::Result<ExitCode> {
 /// Runs `chaos doctor`.
 fn examine() -> Verdict {
     let doctor = doctor::Doctor::examine();
-    say(&doctor.describe());
+    print_line(&doctor.describe());
     if doctor.all_available() {
-        Verdict::Told(Some(0))
+        Verdict::Exit(Some(0))
     } else {
-        Verdict::Vacuous("some faults cannot be injected on this machine".to_owned())
+        Verdict::Inconclusive("some faults cannot be injected on this machine".to_owned())
     }
 }
 
 #[expect(clippy::print_stdout, reason = "this is a command-line tool")]
 fn print(verdict: &Verdict) -> ExitCode {
     match verdict {
-        Verdict::Holds => {
+        Verdict::Passed => {
             println!("verdict: all checks passed");
             ExitCode::SUCCESS
         }
@@ -162,17 +163,17 @@ fn print(verdict: &Verdict) -> ExitCode {
             println!("verdict: reported only");
             ExitCode::SUCCESS
         }
-        Verdict::Vacuous(why) => {
+        Verdict::Inconclusive(why) => {
             println!("verdict: inconclusive: {why}");
             ExitCode::from(2)
         }
-        Verdict::Told(code) => {
+        Verdict::Exit(code) => {
             ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(2))
         }
     }
 }
 
 #[expect(clippy::print_stdout, reason = "progress of a command-line tool")]
-pub(crate) fn say(line: &str) {
+pub(crate) fn print_line(line: &str) {
     println!("{line}");
 }

@@ -1,6 +1,6 @@
 //! The nemesis: fault classes, target selection, injection and healing.
 //!
-//! [`Class::inject`] returns an [`Injected`] with drop guards, so a fault ends even if the run
+//! [`FaultClass::inject`] returns an [`Injected`] with drop guards, so a fault ends even if the run
 //! fails. [`Injected::heal`] also restarts stopped nodes. Faults may overlap: link impairments
 //! combine, and signals use pidfds.
 
@@ -20,7 +20,7 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::net::emulator::Chance;
+use crate::net::emulator::Rng;
 use crate::run::world::World;
 
 /// A kind of fault.
@@ -28,7 +28,7 @@ use crate::run::world::World;
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, ValueEnum,
 )]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Class {
+pub(crate) enum FaultClass {
     /// SIGKILL.
     Kill,
     /// SIGSTOP and SIGCONT.
@@ -124,11 +124,11 @@ impl Role {
 
 /// The guarantee that the cluster must keep during a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Promise {
+pub(crate) enum Guarantee {
     /// A majority is healthy and connected, so writes must succeed again within this time.
-    GoesOn(Duration),
+    AvailableWithin(Duration),
     /// Safety only: the cluster may be unavailable, but must not return wrong results.
-    Safe,
+    SafetyOnly,
 }
 
 /// An active fault.
@@ -137,13 +137,13 @@ pub(crate) struct Injected {
     /// The affected nodes.
     pub(crate) hit: Vec<u64>,
     /// Description for reports.
-    pub(crate) told: String,
+    pub(crate) description: String,
     /// Guards that end the fault when dropped.
     guards: Vec<Box<dyn Any>>,
     /// Nodes to restart when healing.
     stopped: Vec<u64>,
     /// Nodes whose disks must be remounted before they restart.
-    dark: Vec<u64>,
+    unpowered: Vec<u64>,
     /// Further healing steps.
     undo: Vec<Undo>,
 }
@@ -161,15 +161,15 @@ pub(crate) enum Undo {
 }
 
 impl Injected {
-    fn of(hit: Vec<u64>, told: String) -> Self {
+    fn of(hit: Vec<u64>, description: String) -> Self {
         Self {
             hit,
-            told,
+            description,
             ..Self::default()
         }
     }
 
-    fn holding(mut self, guard: impl Any) -> Self {
+    fn with_guard(mut self, guard: impl Any) -> Self {
         self.guards.push(Box::new(guard));
         self
     }
@@ -181,8 +181,10 @@ impl Injected {
     pub(crate) fn heal(mut self, world: &mut World) -> Result<Vec<String>> {
         self.guards.clear();
         let mut remarks = Vec::new();
-        for id in &self.dark {
-            world.remount(*id).context("cannot remount a disk after a power loss")?;
+        for id in &self.unpowered {
+            world
+                .remount(*id)
+                .context("cannot remount a disk after a power loss")?;
         }
         for id in &self.stopped {
             world.start(*id)?;
@@ -194,7 +196,7 @@ impl Injected {
     }
 }
 
-impl Class {
+impl FaultClass {
     /// Returns the name used on the command line and in reports.
     pub(crate) fn name(self) -> String {
         self.to_possible_value()
@@ -250,17 +252,17 @@ impl Class {
     }
 
     /// Returns the guarantee that must hold during this fault.
-    pub(crate) fn promise(self) -> Promise {
+    pub(crate) fn guarantee(self) -> Guarantee {
         match self {
-            Self::PowerQuorum | Self::PowerAll => Promise::Safe,
+            Self::PowerQuorum | Self::PowerAll => Guarantee::SafetyOnly,
             // A slow node takes longer to detect than a dead one.
             Self::CpuStarved | Self::Bandwidth | Self::SlowDisk | Self::StalledDisk => {
-                Promise::GoesOn(Duration::from_secs(15))
+                Guarantee::AvailableWithin(Duration::from_secs(15))
             }
             Self::Loss | Self::Corruption | Self::Delay | Self::Jitter | Self::Flapping => {
-                Promise::GoesOn(Duration::from_secs(10))
+                Guarantee::AvailableWithin(Duration::from_secs(10))
             }
-            _ => Promise::GoesOn(Duration::from_secs(5)),
+            _ => Guarantee::AvailableWithin(Duration::from_secs(5)),
         }
     }
 
@@ -279,20 +281,15 @@ impl Class {
     ///
     /// # Errors
     /// Fails if the fault cannot be injected or confirmed.
-    pub(crate) fn inject(
-        self,
-        role: Role,
-        world: &mut World,
-        chance: &mut Chance,
-    ) -> Result<Injected> {
-        let target = world.find(role, chance)?;
+    pub(crate) fn inject(self, role: Role, world: &mut World, rng: &mut Rng) -> Result<Injected> {
+        let target = world.find(role, rng)?;
         match self {
             Self::Kill => process::kill(world, target),
             Self::Pause => process::pause(world, target),
-            Self::CpuStarved => process::starve_cpu(world, target, chance),
+            Self::CpuStarved => process::starve_cpu(world, target, rng),
             Self::MemoryStarved => process::starve_memory(world, target),
-            Self::ClockJump => clock::jump(world, target, chance),
-            Self::ClockDrift => clock::drift(world, target, chance),
+            Self::ClockJump => clock::jump(world, target, rng),
+            Self::ClockDrift => clock::drift(world, target, rng),
             Self::PowerOne => disk::power(world, &[target]),
             Self::PowerQuorum => {
                 let quorum = world.count() / 2 + 1;
@@ -305,18 +302,18 @@ impl Class {
                 let all: Vec<u64> = world.ids().collect();
                 disk::power(world, &all)
             }
-            Self::TornTail => disk::torn_tail(world, target, chance),
-            Self::FlippedBit => disk::flipped_bit(world, target, chance),
+            Self::TornTail => disk::torn_tail(world, target, rng),
+            Self::FlippedBit => disk::flipped_bit(world, target, rng),
             Self::WriteError | Self::SyncError | Self::SlowDisk | Self::StalledDisk => {
                 disk::failing(world, target, self)
             }
             Self::DiskFull => disk::full(world, target),
             Self::Replace => members::replace(world, target),
-            Self::SnapshotCatchUp => members::away(world, target),
+            Self::SnapshotCatchUp => members::force_snapshot(world, target),
             Self::RollingRestart => members::rolling_restart(world),
             Self::Drain => members::drain(world, target),
             Self::LeaderTransfer => members::transfer(world, target),
-            _ => network::inject(self, world, target, chance),
+            _ => network::inject(self, world, target, rng),
         }
     }
 }

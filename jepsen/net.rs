@@ -12,11 +12,11 @@ use std::net::Ipv4Addr;
 
 /// A host in the emulated network: the last octet of its address in 10.79.0.0/24.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct End(pub(crate) u8);
+pub(crate) struct Host(pub(crate) u8);
 
-impl End {
+impl Host {
     /// The harness, which calls the server API.
-    pub(crate) const JUDGE: Self = Self(254);
+    pub(crate) const HARNESS: Self = Self(254);
 
     /// Returns a node's host.
     pub(crate) fn node(id: u64) -> Self {
@@ -30,7 +30,7 @@ impl End {
 
     /// Returns true for an address that only one client uses, so that its packets can be
     /// attributed.
-    pub(crate) fn is_alone(self) -> bool {
+    pub(crate) fn is_dedicated_client(self) -> bool {
         (101..=200).contains(&self.0)
     }
 

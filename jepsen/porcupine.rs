@@ -7,13 +7,13 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::check::Opinion;
+use crate::check::CheckResult;
 
 /// Number of keys to check per history.
 const KEYS: &str = "60";
 
 fn program() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("where is this program?")?;
+    let own = std::env::current_exe().context("cannot locate the current executable")?;
     Ok(own.with_file_name("chaos-porcupine"))
 }
 
@@ -22,7 +22,7 @@ fn program() -> Result<PathBuf> {
 /// # Errors
 /// Fails if Go is missing or the build fails.
 pub(crate) fn build() -> Result<()> {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("outside/porcupine");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("porcupine");
     let done = Command::new("go")
         .args(["build", "-o"])
         .arg(program()?)
@@ -36,8 +36,8 @@ pub(crate) fn build() -> Result<()> {
 }
 
 /// Checks the registers of a history file with Porcupine.
-pub(crate) fn judge(history: &Path) -> Opinion {
-    let mut opinion = Opinion::new("Porcupine");
+pub(crate) fn check(history: &Path) -> CheckResult {
+    let mut result = CheckResult::new("Porcupine");
     let output = program().and_then(|program| {
         let mut command = Command::new(program);
         command.args(["-keys", KEYS]).arg(history);
@@ -46,8 +46,8 @@ pub(crate) fn judge(history: &Path) -> Opinion {
     let done = match output {
         Ok(done) => done,
         Err(failure) => {
-            opinion.undecided.push(format!("{failure:#}"));
-            return opinion;
+            result.undecided.push(format!("{failure:#}"));
+            return result;
         }
     };
     let printed = String::from_utf8_lossy(&done.stdout);
@@ -55,19 +55,19 @@ pub(crate) fn judge(history: &Path) -> Opinion {
     match done.status.code() {
         Some(0) => {
             let summary = printed.trim();
-            opinion.looked_at = summary
+            result.summary = summary
                 .strip_prefix("linearizable: ")
                 .unwrap_or(summary)
                 .to_owned();
         }
-        Some(1) => opinion.extend(lines()),
+        Some(1) => result.extend(lines()),
         _ => {
-            opinion.undecided.extend(lines());
+            result.undecided.extend(lines());
             let error = String::from_utf8_lossy(&done.stderr);
-            opinion.undecided.extend(error.lines().map(str::to_owned));
+            result.undecided.extend(error.lines().map(str::to_owned));
         }
     }
-    opinion
+    result
 }
 
 #[cfg(test)]
@@ -104,17 +104,13 @@ mod tests {
         let folder = tempfile::TempDir::new()?;
         let file = folder.path().join("history.jsonl");
         history("y").write(&file)?;
-        let opinion = judge(&file);
-        assert_eq!(
-            (opinion.count, opinion.undecided.len()),
-            (0, 0),
-            "{opinion:?}"
-        );
-        assert_eq!(opinion.looked_at, "3 operations on 1 keys");
+        let result = check(&file);
+        assert_eq!((result.count, result.undecided.len()), (0, 0), "{result:?}");
+        assert_eq!(result.summary, "3 operations on 1 keys");
         history("x").write(&file)?;
-        assert_eq!(judge(&file).count, 1);
+        assert_eq!(check(&file).count, 1);
         std::fs::write(&file, "no history")?;
-        assert!(!judge(&file).undecided.is_empty());
+        assert!(!check(&file).undecided.is_empty());
         Ok(())
     }
 }

@@ -23,13 +23,13 @@ use testkit::room_service;
 use tokio::task::JoinHandle;
 
 use crate::clock::now_ms;
-use crate::failover::judge::Touched;
+use crate::failover::checker::FaultScope;
 use crate::failover::report::{self, Report, Round};
-use crate::failover::stage::{BEFORE, Cast, LIVE_MAX, ROOM, Stage, places};
+use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, PRE_FAULT_WINDOW, ROOM, Testbed, places};
 use crate::history::{History, Kind};
 use crate::lab::{self, NODES, Names, SWITCH_ADDRESS};
-use crate::workload::{Survey, Worker};
-use crate::{Verdict, checker, say};
+use crate::workload::{FinalState, Worker};
+use crate::{Verdict, check::durability, print_line};
 
 /// Duration of the write workload before the power loss.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -79,8 +79,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    fn cast(&self) -> Cast {
-        Cast {
+    fn client_mix(&self) -> ClientMix {
+        ClientMix {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
@@ -98,10 +98,10 @@ impl Options {
 /// Creates the namespaces and re-executes in them. Inside the namespaces, runs the rounds.
 pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
     if let Err(missing) = disk::available() {
-        return Ok(Verdict::Vacuous(missing));
+        return Ok(Verdict::Inconclusive(missing));
     }
     let Some(lab) = options.lab else {
-        return lab::play_in(options.cast().clients()).await;
+        return lab::reexec_bridged(options.client_mix().clients()).await;
     };
     let names = Names(lab);
     let mut rack = Rack::new(usize::try_from(NODES)?)?;
@@ -109,29 +109,29 @@ pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdic
     for (place, disk) in places.iter_mut().zip(rack.disks()) {
         place.data = Some(disk.mount_point().join("data"));
     }
-    let mut stage = Stage::start(options.cast(), names, &places).await?;
-    let outcome = play(&mut stage, &mut rack, &options, out.as_deref()).await;
-    stage
-        .conclude(outcome, &options.json, false, options.report_only)
+    let mut testbed = Testbed::start(options.client_mix(), names, &places).await?;
+    let outcome = run_plan(&mut testbed, &mut rack, &options, out.as_deref()).await;
+    testbed
+        .finish(outcome, &options.json, false, options.report_only)
         .await
 }
 
-async fn play(
-    stage: &mut Stage,
+async fn run_plan(
+    testbed: &mut Testbed,
     rack: &mut Rack,
     options: &Options,
     out: Option<&Path>,
 ) -> Result<(Report, Vec<String>)> {
-    stage.gather().await?;
-    stage.wait_until_live(LIVE_MAX).await?;
-    let mut report = Report::new(stage.quiet(3.0).await?);
+    testbed.place_clients().await?;
+    testbed.wait_until_live(MEDIA_TIMEOUT).await?;
+    let mut report = Report::new(testbed.quiet(3.0).await?);
     let (mut rounds, mut violations) = (Vec::new(), Vec::new());
     for number in 0..options.rounds {
         let history = History::new();
-        let (round, found) = round(stage, rack, options, number, &history).await?;
+        let (round, found) = round(testbed, rack, options, number, &history).await?;
         report::print_round("power loss", &round);
         for violation in &found {
-            say(&format!("  {violation}"));
+            print_line(&format!("  {violation}"));
         }
         round.write(out, &format!("power-{number}"))?;
         if let Some(out) = out {
@@ -146,66 +146,70 @@ async fn play(
 
 /// Runs one power loss, waits for recovery and checks the result.
 async fn round(
-    stage: &mut Stage,
+    testbed: &mut Testbed,
     rack: &mut Rack,
     options: &Options,
     number: u32,
     history: &History,
 ) -> Result<(Round, Vec<String>)> {
-    stage.gather().await?;
-    stage.wait_until_live(LIVE_MAX).await?;
-    let leader = stage.leader()?;
+    testbed.place_clients().await?;
+    testbed.wait_until_live(MEDIA_TIMEOUT).await?;
+    let leader = testbed.leader()?;
     let hit = options.hit();
-    let writers = Writers::start(stage, &hit, number, history);
+    let writers = Writers::start(testbed, &hit, number, history);
     tokio::time::sleep(WARM_UP).await;
-    let before = present(stage, hit[0])?;
-    stage.record_from(now_ms() - BEFORE);
+    let before = present(testbed, hit[0])?;
+    testbed.record_from(now_ms() - PRE_FAULT_WINDOW);
     let at = now_ms();
-    cut(stage, rack, options, &hit)?;
+    cut(testbed, rack, options, &hit)?;
     tokio::time::sleep(Duration::from_secs_f64(options.dark)).await;
     // Stop the writers, because further requests would only time out and delay the final read.
     writers.stop.store(true, Ordering::Relaxed);
-    tokio::task::block_in_place(|| restore(stage, rack, &hit))?;
-    let calm = now_ms();
+    tokio::task::block_in_place(|| restore(testbed, rack, &hit))?;
+    let healed = now_ms();
     tokio::task::block_in_place(|| {
         hit.iter()
-            .try_for_each(|id| stage.cluster.wait_until_answers(*id))
+            .try_for_each(|id| testbed.cluster.wait_until_answers(*id))
     })?;
     let responsive = now_ms();
     // Wait before the final read: in-flight requests may still complete, and nodes may still be
     // applying their logs.
     let room = writers.room.clone();
     let clients = writers.end().await?;
-    stage.wait_until_whole()?;
-    let url = stage.cluster.node(hit[0]).url.clone();
-    let survey = tokio::task::block_in_place(|| Survey::read(&url, &room))?;
-    let after = present(stage, hit[0])?;
+    testbed.wait_until_recovered()?;
+    let url = testbed.cluster.node(hit[0]).url.clone();
+    let final_state = tokio::task::block_in_place(|| FinalState::read(&url, &room))?;
+    let after = present(testbed, hit[0])?;
     let operations = history.operations();
-    let mut violations = survey.check(&operations);
+    let mut violations = final_state.check(&operations);
     violations.extend(lost_participants(&before, &after));
-    violations.extend(lost_counter_write(&operations, &after, &stage.agents[0].identity));
+    violations.extend(lost_counter_write(
+        &operations,
+        &after,
+        &testbed.agents[0].identity,
+    ));
     let [joins, publishes, writes, numbers] =
-        ["join", "publish", "write", "metadata"].map(|f| checker::acknowledged(&operations, f));
+        ["join", "publish", "write", "metadata"].map(|f| durability::acknowledged(&operations, f));
     if joins == 0 || publishes == 0 || writes < WRITES_MIN || numbers < WRITES_MIN {
         violations.push(format!(
             "only {joins} joins, {publishes} publishes, {writes} rooms and {numbers} changes of metadata were \
              acknowledged: inconclusive"
         ));
     }
-    let touched = match options.only {
-        Some(only) => Touched::Node(only),
-        None => Touched::All,
+    let scope = match options.only {
+        Some(only) => FaultScope::Node(only),
+        None => FaultScope::All,
     };
-    let judgement = stage.observe(touched, at, calm).await;
+    let analysis = testbed.observe(scope, at, healed).await;
     drop(clients);
-    say(&format!(
+    print_line(&format!(
         "{} node(s) without power for {:.1} s, all respond {:.1} s after it is back; {joins} joins, \
          {publishes} publishes, {writes} rooms, {numbers} changes of metadata acknowledged",
         hit.len(),
-        (calm - at) / 1e3,
-        (responsive - calm) / 1e3,
+        (healed - at) / 1e3,
+        (responsive - healed) / 1e3,
     ));
-    let mut promised = judgement.counts;
+    let mut promised = analysis.counts;
     promised.messages_lost = 0;
     violations.extend(promised.violated());
     let round = Round {
@@ -213,43 +217,44 @@ async fn round(
         hit: options.only,
         leader,
         detection_ms: None,
-        front_ms: None,
-        judgement,
+        balancer_ms: None,
+        analysis,
     };
     Ok((round, violations))
 }
 
 /// Cuts the power. The network is cut first, so that no packet escapes from a dying node.
-fn cut(stage: &mut Stage, rack: &mut Rack, options: &Options, hit: &[u64]) -> Result<()> {
+fn cut(testbed: &mut Testbed, rack: &mut Rack, options: &Options, hit: &[u64]) -> Result<()> {
     match options.only {
-        None => stage.network.cut_all()?,
-        Some(only) => stage.network.cut_node(only)?,
+        None => testbed.network.cut_all()?,
+        Some(only) => testbed.network.cut_node(only)?,
     }
     if options.only.is_none() && !options.balancer_stays {
-        stage.fronts.set_power(false);
+        testbed.balancer.set_power(false);
     }
     for id in hit {
         rack.disks()[usize::try_from(id - 1)?].cut_power()?;
     }
-    hit.iter().try_for_each(|id| stage.cluster.node(*id).kill())
+    hit.iter()
+        .try_for_each(|id| testbed.cluster.node(*id).kill())
 }
 
-fn restore(stage: &mut Stage, rack: &mut Rack, hit: &[u64]) -> Result<()> {
+fn restore(testbed: &mut Testbed, rack: &mut Rack, hit: &[u64]) -> Result<()> {
     for id in hit {
         rack.disks()[usize::try_from(id - 1)?].remount()?;
     }
-    stage.network.heal()?;
+    testbed.network.heal()?;
     hit.iter()
-        .try_for_each(|id| stage.cluster.node(*id).start())?;
-    stage.fronts.set_power(true);
+        .try_for_each(|id| testbed.cluster.node(*id).start())?;
+    testbed.balancer.set_power(true);
     Ok(())
 }
 
 /// The sid, track sids and metadata of each participant, by identity.
 type Present = BTreeMap<String, (String, Vec<String>, String)>;
 
-fn present(stage: &mut Stage, node: u64) -> Result<Present> {
-    let url = stage.cluster.node(node).url.clone();
+fn present(testbed: &mut Testbed, node: u64) -> Result<Present> {
+    let url = testbed.cluster.node(node).url.clone();
     let body = json!({ "room": ROOM });
     let listed =
         tokio::task::block_in_place(|| room_service::call(&url, "ListParticipants", ROOM, &body))?;
@@ -309,15 +314,15 @@ struct Writers {
 impl Writers {
     /// Starts workers on every node that will lose power, to test each node's last acknowledged
     /// writes.
-    fn start(stage: &mut Stage, hit: &[u64], number: u32, history: &History) -> Self {
+    fn start(testbed: &mut Testbed, hit: &[u64], number: u32, history: &History) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let room = format!("power-{number}");
         let (mut joiners, mut writers) = (Vec::new(), Vec::new());
-        let counted = stage.agents[0].identity.clone();
+        let counted = testbed.agents[0].identity.clone();
         for id in hit {
             let worker = Worker {
                 node: *id,
-                url: stage.cluster.node(*id).url.clone(),
+                url: testbed.cluster.node(*id).url.clone(),
                 bind: format!("{SWITCH_ADDRESS}:0"),
                 room: room.clone(),
                 history: history.clone(),

@@ -40,7 +40,7 @@ struct Arrival {
 
 /// Gap statistics of a probe stream.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(crate) struct Stillness {
+pub(crate) struct GapStats {
     /// Longest time between two packets.
     pub(crate) gap: Duration,
     /// Longest time between two packets, excluding the probe's own send delays.
@@ -124,7 +124,11 @@ impl Record {
         payload[76..].copy_from_slice(&number.to_be_bytes());
         self.sent.push(Instant::now());
         track
-            .write(number.wrapping_mul(TIMESTAMP_STEP), false, Bytes::from(payload))
+            .write(
+                number.wrapping_mul(TIMESTAMP_STEP),
+                false,
+                Bytes::from(payload),
+            )
             .await
     }
 
@@ -140,8 +144,8 @@ impl Record {
     }
 
     /// Returns the gap statistics for packets that arrived after `since`.
-    pub(crate) fn stillness(&self, since: Instant) -> Stillness {
-        let mut found = Stillness::default();
+    pub(crate) fn gap_stats(&self, since: Instant) -> GapStats {
+        let mut found = GapStats::default();
         for pair in self.arrived.windows(2).filter(|pair| pair[1].at > since) {
             let gap = pair[1].at.saturating_duration_since(pair[0].at);
             let sent = |arrival: &Arrival| self.sent.get(arrival.number).copied();
@@ -189,7 +193,7 @@ mod tests {
     #[test]
     fn delay_in_transit_counts_fully_as_a_gap() {
         let (record, start) = record(&[(0, Some(1)), (5, Some(80)), (10, Some(80))]);
-        let found = record.stillness(start);
+        let found = record.gap_stats(start);
         assert_eq!(
             (found.gap, found.silence, found.breaks),
             (ms(79), ms(79), 0)
@@ -199,7 +203,7 @@ mod tests {
     #[test]
     fn sender_pause_is_subtracted_from_the_gap() {
         let (record, start) = record(&[(0, Some(1)), (100, Some(101)), (105, Some(106))]);
-        let found = record.stillness(start);
+        let found = record.gap_stats(start);
         assert_eq!(
             (found.gap, found.silence, found.breaks),
             (ms(100), ms(5), 0)
@@ -209,14 +213,14 @@ mod tests {
     #[test]
     fn lost_packets_count_as_a_gap_and_a_sequence_break() {
         let (record, start) = record(&[(0, Some(1)), (5, None), (10, None), (15, Some(16))]);
-        let found = record.stillness(start);
+        let found = record.gap_stats(start);
         assert_eq!((found.silence, found.breaks, found.packets), (ms(15), 1, 1));
     }
 
     #[test]
     fn gaps_before_the_start_time_are_ignored() {
         let (record, start) = record(&[(0, Some(1)), (5, Some(80)), (85, Some(86))]);
-        let found = record.stillness(start + ms(81));
+        let found = record.gap_stats(start + ms(81));
         assert_eq!(found.packets, 1);
         assert!(found.silence < ms(10));
     }

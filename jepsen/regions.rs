@@ -6,8 +6,8 @@
 //! failing region, and an observer is in another. The load balancer simulates DNS with health
 //! checks.
 
+mod counter;
 pub(crate) mod latency;
-mod ledger;
 mod report;
 
 use std::ops::RangeInclusive;
@@ -23,24 +23,25 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::clock::{Ms, now_ms};
-use crate::failover::judge::Touched;
-use crate::failover::stage::{Cast, LIVE_MAX, ROOM, Stage, place};
+use crate::failover::checker::FaultScope;
+use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, ROOM, Testbed, place};
 use crate::lab::{self, Names};
-use crate::net::End;
-use crate::net::emulator::{Emulator, InForce};
+use crate::net::Host;
+use crate::net::emulator::{Emulator, ImpairmentGuard};
 use crate::net::impairment::{Impairment, between};
-use crate::{Verdict, say};
-use ledger::Ledger;
+use crate::{Verdict, print_line};
+use counter::CounterWriter;
 use report::Round;
 
 /// The regions and their nodes.
-const REGIONS: [(&str, RangeInclusive<u64>); 3] = [("fra", 1..=3), ("nyc", TARGET_NODES), ("sin", 7..=9)];
+const REGIONS: [(&str, RangeInclusive<u64>); 3] =
+    [("fra", 1..=3), ("nyc", TARGET_NODES), ("sin", 7..=9)];
 const NODES: u64 = 9;
 /// The nodes of the region that fails.
 const TARGET_NODES: RangeInclusive<u64> = 4..=6;
 /// Delay between two regions, in each direction.
 const ONE_WAY: Duration = Duration::from_millis(40);
-const CLIENTS: Cast = Cast {
+const CLIENTS: ClientMix = ClientMix {
     python: 2,
     node: 1,
     chromium: 1,
@@ -71,7 +72,7 @@ enum Fault {
     /// An operator runs `fail-region` on the healthy region.
     Fail,
     /// The region is partitioned from the other regions only, until they declare it lost.
-    Island,
+    Isolated,
     /// The region is partitioned from one other region.
     Link,
     /// The region has recovered, and DNS sends its clients back. Follows each fault that moved
@@ -104,18 +105,18 @@ pub(crate) struct Options {
 /// The emulated network between regions. Client links have no added delay.
 struct Wan {
     emulator: Emulator,
-    _delay: InForce,
+    _delay: ImpairmentGuard,
 }
 
 impl Wan {
     /// Connects the namespaces and starts the nodes.
     fn start(names: Names, clients: usize) -> Result<(Self, Cluster)> {
-        let mut namespaces = vec![(names.switch(), vec![End::JUDGE])];
-        namespaces.extend((1..=NODES).map(|id| (names.node(id), vec![End::node(id)])));
+        let mut namespaces = vec![(names.switch(), vec![Host::HARNESS])];
+        namespaces.extend((1..=NODES).map(|id| (names.node(id), vec![Host::node(id)])));
         namespaces
-            .extend((0..clients).map(|index| (names.client(index), vec![End::client(index)])));
+            .extend((0..clients).map(|index| (names.client(index), vec![Host::client(index)])));
         let emulator = Emulator::start(&namespaces, 0)?;
-        let [fra, nyc, sin] = REGIONS.map(|(_, nodes)| ends(nodes));
+        let [fra, nyc, sin] = REGIONS.map(|(_, nodes)| hosts(nodes));
         let pairs = [
             between(&fra, &nyc),
             between(&nyc, &sin),
@@ -138,59 +139,65 @@ impl Wan {
     }
 
     /// Partitions the failing region from the given hosts.
-    fn cut(&self, from: &[End]) -> InForce {
+    fn cut(&self, from: &[Host]) -> ImpairmentGuard {
         self.emulator
             .control()
-            .impair(between(&ends(TARGET_NODES), from), Impairment::CUT)
+            .impair(between(&hosts(TARGET_NODES), from), Impairment::CUT)
     }
 }
 
-fn ends(nodes: impl Iterator<Item = u64>) -> Vec<End> {
-    nodes.map(End::node).collect()
+fn hosts(nodes: impl Iterator<Item = u64>) -> Vec<Host> {
+    nodes.map(Host::node).collect()
 }
 
 /// Creates the namespaces and re-executes in them. Inside the namespaces, runs the rounds.
 pub(crate) async fn run(options: Options) -> Result<Verdict> {
     let Some(names) = options.lab.map(Names) else {
-        return lab::play_apart(NODES, CLIENTS.clients()).await;
+        return lab::reexec_emulated(NODES, CLIENTS.clients()).await;
     };
     let (wan, cluster) = Wan::start(names, CLIENTS.clients())?;
-    let cast = Cast {
+    let client_mix = ClientMix {
         hears: options.hears,
         ..CLIENTS
     };
-    let stage = Stage::around((cluster, tempfile::tempdir()?), cast, names, HOMES.to_vec()).await?;
+    let testbed = Testbed::with_cluster(
+        (cluster, tempfile::tempdir()?),
+        client_mix,
+        names,
+        HOMES.to_vec(),
+    )
+    .await?;
     // Nine nodes and four clients share the machine, so slow health checks are normal.
-    stage.fronts.expect_silence(false);
+    testbed.balancer.expect_silence(false);
     let mut run = Run {
-        stage,
+        testbed,
         wan,
         rounds: Vec::new(),
     };
-    let result = run.play(&options).await;
-    let violations = report::conclude(&run.rounds, &options.json)?;
+    let result = run.run_plan(&options).await;
+    let violations = report::finish(&run.rounds, &options.json)?;
     if result.is_err() || !violations.is_empty() {
-        run.stage.keep_logs(&options.json)?;
+        run.testbed.save_logs(&options.json)?;
     }
-    let stopped = run.stage.strike().await;
+    let stopped = run.testbed.shutdown().await;
     result.and(stopped)?;
     Ok(Verdict::of(violations, false))
 }
 
 struct Run {
-    stage: Stage,
+    testbed: Testbed,
     wan: Wan,
     rounds: Vec<Round>,
 }
 
 impl Run {
-    async fn play(&mut self, options: &Options) -> Result<()> {
+    async fn run_plan(&mut self, options: &Options) -> Result<()> {
         for fault in &options.faults {
             for home in OBSERVER_HOMES.into_iter().cycle().take(options.rounds) {
-                self.stage.homes[0] = home;
-                self.stage.gather().await?;
-                self.stage.wait_until_live(LIVE_MAX).await?;
-                block_in_place(|| self.stage.cluster.check_crossings(ROOM))?;
+                self.testbed.homes[0] = home;
+                self.testbed.place_clients().await?;
+                self.testbed.wait_until_live(MEDIA_TIMEOUT).await?;
+                block_in_place(|| self.testbed.cluster.check_crossings(ROOM))?;
                 self.round(*fault).await?;
             }
         }
@@ -198,13 +205,13 @@ impl Run {
     }
 
     async fn round(&mut self, fault: Fault) -> Result<()> {
-        self.stage.record_from(now_ms());
-        let url = self.stage.cluster.node(*TARGET_NODES.start()).url.clone();
-        let ledger = Ledger::start(&url, self.rounds.len()).await?;
+        self.testbed.record_from(now_ms());
+        let url = self.testbed.cluster.node(*TARGET_NODES.start()).url.clone();
+        let counter = CounterWriter::start(&url, self.rounds.len()).await?;
         let at = now_ms();
         let cut = self.inject(fault).await?;
-        let acknowledged = ledger.stop_soon();
-        let stays = matches!(fault, Fault::Island | Fault::Link);
+        let acknowledged = counter.stop_soon();
+        let stays = matches!(fault, Fault::Isolated | Fault::Link);
         self.observe(fault, at, stays).await?;
         let acknowledged = acknowledged.await?;
         self.check_counter(&acknowledged, at, 1);
@@ -213,8 +220,8 @@ impl Run {
         self.restore(fault)?;
         if !stays {
             let at = now_ms();
-            self.stage.record_from(at - 2_000.0);
-            self.stage.fronts.reset_strays();
+            self.testbed.record_from(at - 2_000.0);
+            self.testbed.balancer.rebalance();
             self.observe(Fault::Return, at, true).await?;
         }
         self.wait_for_status("serving")?;
@@ -225,28 +232,32 @@ impl Run {
     }
 
     /// Injects a fault. Returns the guard of a partition that must last through the measurement.
-    async fn inject(&mut self, fault: Fault) -> Result<Option<InForce>> {
-        let mut others = ends((1..=NODES).filter(|id| !TARGET_NODES.contains(id)));
+    async fn inject(&mut self, fault: Fault) -> Result<Option<ImpairmentGuard>> {
+        let mut others = hosts((1..=NODES).filter(|id| !TARGET_NODES.contains(id)));
         match fault {
-            Fault::Kill => self.stage.cluster.kill_together(TARGET_NODES)?,
+            Fault::Kill => self.testbed.cluster.kill_together(TARGET_NODES)?,
             Fault::KillLate => {
-                self.stage.fronts.set_refusing(true);
-                self.stage.cluster.kill_together(TARGET_NODES)?;
+                self.testbed.balancer.set_refusing(true);
+                self.testbed.cluster.kill_together(TARGET_NODES)?;
                 sleep(DNS_LATE).await;
-                self.stage.fronts.set_refusing(false);
+                self.testbed.balancer.set_refusing(false);
             }
             Fault::Cut => {
-                others.extend((0..CLIENTS.clients()).map(End::client).chain([End::JUDGE]));
+                others.extend(
+                    (0..CLIENTS.clients())
+                        .map(Host::client)
+                        .chain([Host::HARNESS]),
+                );
                 return Ok(Some(self.wan.cut(&others)));
             }
             Fault::Fail => drop(block_in_place(|| {
-                self.stage.cluster.admin(&["fail-region", "nyc"])
+                self.testbed.cluster.admin(&["fail-region", "nyc"])
             })?),
-            Fault::Island => {
+            Fault::Isolated => {
                 let _cut = self.wan.cut(&others);
                 self.wait_for_status("lost")?;
             }
-            Fault::Link => return Ok(Some(self.wan.cut(&ends(1..=3)))),
+            Fault::Link => return Ok(Some(self.wan.cut(&hosts(1..=3)))),
             Fault::Return => unreachable!("no argument names it"),
         }
         Ok(None)
@@ -255,30 +266,41 @@ impl Run {
     fn restore(&mut self, fault: Fault) -> Result<()> {
         block_in_place(|| {
             if fault == Fault::Fail {
-                self.stage.cluster.admin(&["return-region", "nyc"])?;
+                self.testbed.cluster.admin(&["return-region", "nyc"])?;
             }
             for id in TARGET_NODES {
-                let node = self.stage.cluster.node(id);
+                let node = self.testbed.cluster.node(id);
                 if !node.is_running() {
                     node.start()?;
                 }
             }
-            wait(STATUS_TIMEOUT, "the region passes its health checks", || {
-                Ok(TARGET_NODES.into_iter().all(|id| self.stage.fronts.is_up(id)))
-            })
+            wait(
+                STATUS_TIMEOUT,
+                "the region passes its health checks",
+                || {
+                    Ok(TARGET_NODES
+                        .into_iter()
+                        .all(|id| self.testbed.balancer.is_up(id)))
+                },
+            )
         })
     }
 
     /// Checks the clients' observations. `at_home` is true if the target region should serve its
     /// clients at the end.
     async fn observe(&mut self, fault: Fault, at: Ms, at_home: bool) -> Result<()> {
-        let movers = HOMES.iter().filter(|home| TARGET_NODES.contains(home)).count();
-        let deadline = now_ms() + LIVE_MAX.as_secs_f64() * 1e3;
+        let movers = HOMES
+            .iter()
+            .filter(|home| TARGET_NODES.contains(home))
+            .count();
+        let deadline = now_ms() + MEDIA_TIMEOUT.as_secs_f64() * 1e3;
         loop {
             // Poll rarely, because the query competes with the takeover for CPU.
             sleep(Duration::from_secs(1)).await;
-            let served = self.stage.served()?;
-            let inside = served.iter().filter(|(_, home)| TARGET_NODES.contains(home));
+            let served = self.testbed.served()?;
+            let inside = served
+                .iter()
+                .filter(|(_, home)| TARGET_NODES.contains(home));
             if inside.count() == if at_home { movers } else { 0 } {
                 break;
             }
@@ -287,17 +309,17 @@ impl Run {
                 "after {fault:?} clients are in the wrong region: {served:?}"
             );
         }
-        let touched = Touched::Nodes(*TARGET_NODES.start(), *TARGET_NODES.end());
-        let judgement = self.stage.observe(touched, at, now_ms() - 1_000.0).await;
-        let round = Round::of(fault, judgement);
-        say(&round.line());
+        let scope = FaultScope::Nodes(*TARGET_NODES.start(), *TARGET_NODES.end());
+        let analysis = self.testbed.observe(scope, at, now_ms() - 1_000.0).await;
+        let round = Round::of(fault, analysis);
+        print_line(&round.line());
         self.rounds.push(round);
         Ok(())
     }
 
     /// Records a violation if `node` lacks the last write acknowledged before `by`.
-    fn check_counter(&mut self, acknowledged: &ledger::Acknowledged, by: Ms, node: u64) {
-        let url = &self.stage.cluster.node(node).url;
+    fn check_counter(&mut self, acknowledged: &counter::Acknowledged, by: Ms, node: u64) {
+        let url = &self.testbed.cluster.node(node).url;
         if let (Err(lost), Some(round)) = (
             block_in_place(|| acknowledged.check(url, by)),
             self.rounds.last_mut(),
@@ -307,7 +329,7 @@ impl Run {
     }
 
     fn wait_for_status(&self, status: &str) -> Result<()> {
-        let has_it = || Ok(self.stage.cluster.region_at(1, "nyc")?["status"] == status);
+        let has_it = || Ok(self.testbed.cluster.region_at(1, "nyc")?["status"] == status);
         block_in_place(|| wait(STATUS_TIMEOUT, &format!("the region is {status}"), has_it))
     }
 }

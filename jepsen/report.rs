@@ -8,8 +8,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::run::conduct::Outcome;
-use crate::say;
+use crate::print_line;
+use crate::run::executor::Outcome;
 
 /// Writes the JSON, HTML and Markdown reports to `folder`.
 pub(crate) fn write(folder: &Path, outcome: &Outcome) -> Result<()> {
@@ -24,24 +24,24 @@ pub(crate) fn write(folder: &Path, outcome: &Outcome) -> Result<()> {
 
 /// Prints the run's summary.
 pub(crate) fn print(outcome: &Outcome, folder: &Path) {
-    say("");
-    say(&table::text(&table::rows(&[outcome])));
-    for opinion in &outcome.opinions {
-        let status = match (opinion.count, opinion.undecided.len()) {
-            (0, 0) => "holds".to_owned(),
+    print_line("");
+    print_line(&table::text(&table::rows(&[outcome])));
+    for result in &outcome.results {
+        let status = match (result.count, result.undecided.len()) {
+            (0, 0) => "passed".to_owned(),
             (0, undecided) => format!("UNDECIDED ({undecided})"),
             (count, _) => format!("VIOLATED ({count})"),
         };
-        say(&format!(
+        print_line(&format!(
             "{:22} {status:14} {}",
-            opinion.judge, opinion.looked_at
+            result.checker, result.summary
         ));
     }
     for (error, times) in &outcome.errors {
-        say(&format!("logged as an error, {times} times: {error}"));
+        print_line(&format!("logged as an error, {times} times: {error}"));
     }
     for fault in &outcome.not_covered {
-        say(&format!("NOT COVERED here: {fault}"));
+        print_line(&format!("NOT COVERED here: {fault}"));
     }
-    say(&format!("report: {}", folder.display()));
+    print_line(&format!("report: {}", folder.display()));
 }

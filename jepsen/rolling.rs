@@ -16,13 +16,13 @@ use testkit::cluster::{Place, binary};
 use testkit::token;
 
 use crate::clock::{Ms, now_ms};
-use crate::failover::judge::Touched;
+use crate::failover::checker::FaultScope;
 use crate::failover::report::{self, Report, Round};
-use crate::failover::run::prove;
-use crate::failover::stage::{BEFORE, Cast, LIVE_MAX, ROOM, Stage, places};
+use crate::failover::run::check_capture;
+use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, PRE_FAULT_WINDOW, ROOM, Testbed, places};
 use crate::lab::{self, NODES, Names, SWITCH_ADDRESS};
 use crate::wire::capture::Capture;
-use crate::{Verdict, say};
+use crate::{Verdict, print_line};
 
 /// Options of `chaos rolling-upgrade`.
 #[derive(Args, Clone, Debug)]
@@ -67,8 +67,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    fn cast(&self) -> Cast {
-        Cast {
+    fn client_mix(&self) -> ClientMix {
+        ClientMix {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
@@ -81,7 +81,7 @@ impl Options {
 /// Creates the namespaces and re-executes in them. Inside the namespaces, runs the upgrade.
 pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdict> {
     let Some(lab) = options.lab else {
-        return lab::play_in(options.cast().clients()).await;
+        return lab::reexec_bridged(options.client_mix().clients()).await;
     };
     let new = binary()?;
     let old = options.old.clone().unwrap_or_else(|| new.clone());
@@ -89,28 +89,33 @@ pub(crate) async fn run(options: Options, out: Option<PathBuf>) -> Result<Verdic
         ensure!(program.is_file(), "there is no {}", program.display());
     }
     let names = Names(lab);
-    let mut stage = Stage::start(options.cast(), names, &places(names, Some(&old), false)).await?;
-    stage.fronts.expect_silence(false);
-    let outcome = play(&mut stage, &options, &old, &new, out.as_deref()).await;
-    let outcome = outcome.map(Report::judged);
-    stage
-        .conclude(outcome, &options.json, false, options.report_only)
+    let mut testbed = Testbed::start(
+        options.client_mix(),
+        names,
+        &places(names, Some(&old), false),
+    )
+    .await?;
+    testbed.balancer.expect_silence(false);
+    let outcome = run_plan(&mut testbed, &options, &old, &new, out.as_deref()).await;
+    let outcome = outcome.map(Report::with_violations);
+    testbed
+        .finish(outcome, &options.json, false, options.report_only)
         .await
 }
 
-async fn play(
-    stage: &mut Stage,
+async fn run_plan(
+    testbed: &mut Testbed,
     options: &Options,
     old: &Path,
     new: &Path,
     out: Option<&Path>,
 ) -> Result<Report> {
     // Capture before the sessions start, so that the checker sees every DTLS handshake.
-    let capture = |name: &str, stage: &Stage| {
-        let file = stage.folder.path().join(format!("{name}.pcap"));
+    let capture = |name: &str, testbed: &Testbed| {
+        let file = testbed.folder.path().join(format!("{name}.pcap"));
         let wanted = !options.no_capture;
         wanted
-            .then(|| Capture::start(stage.names, &file))
+            .then(|| Capture::start(testbed.names, &file))
             .transpose()
     };
     let forward = if options.old.is_some() {
@@ -131,52 +136,52 @@ async fn play(
             (forward, new, all),
         ];
     }
-    let mut running = capture("0", stage)?;
-    stage.gather().await?;
-    stage.wait_until_live(LIVE_MAX).await?;
-    let quiet = stage.quiet(options.quiet).await?;
-    report::print_quiet(&quiet);
+    let mut running = capture("0", testbed)?;
+    testbed.place_clients().await?;
+    testbed.wait_until_live(MEDIA_TIMEOUT).await?;
+    let quiet = testbed.quiet(options.quiet).await?;
+    report::print_baseline(&quiet);
     let mut report = Report::new(quiet);
     for (index, (name, program, nodes)) in phases.into_iter().enumerate() {
         if index > 0 {
-            running = capture(&index.to_string(), stage)?;
-            stage.everybody_anew().await?;
+            running = capture(&index.to_string(), testbed)?;
+            testbed.rejoin_all().await?;
         }
         let mut rounds = Vec::new();
         for (number, id) in (0..).zip(nodes) {
-            let round = replace(stage, number, id, program).await?;
+            let round = replace(testbed, number, id, program).await?;
             report::print_round(name, &round);
             round.write(out, &format!("rolling-{index}-{id}"))?;
             rounds.push(round);
         }
         let wire = running
             .take()
-            .map(|capture| prove(capture, out))
+            .map(|capture| check_capture(capture, out))
             .transpose()?;
         report.add(name, rounds, wire);
     }
-    let round = add_region(stage).await?;
+    let round = add_region(testbed).await?;
     report::print_round("second region", &round);
     report.add("second region", vec![round], None);
     Ok(report)
 }
 
 /// Adds a one-node region during the call. A hidden subscriber there must receive every track.
-async fn add_region(stage: &mut Stage) -> Result<Round> {
-    let leader = stage.leader()?;
+async fn add_region(testbed: &mut Testbed) -> Result<Round> {
+    let leader = testbed.leader()?;
     let at = now_ms();
-    stage.record_from(at - BEFORE);
+    testbed.record_from(at - PRE_FAULT_WINDOW);
     let place = Place {
         region: "second",
         address: SWITCH_ADDRESS.into(),
         ..Place::here()
     };
-    let node = tokio::task::block_in_place(|| stage.cluster.add(place, &json!({})))?;
+    let node = tokio::task::block_in_place(|| testbed.cluster.add(place, &json!({})))?;
     let token = token::join(ROOM, "far", &json!({ "hidden": true }));
-    let mut listener = lab::connect(&stage.cluster.node(node).url, token).await?;
-    let deadline = tokio::time::Instant::now() + LIVE_MAX;
+    let mut listener = lab::connect(&testbed.cluster.node(node).url, token).await?;
+    let deadline = tokio::time::Instant::now() + MEDIA_TIMEOUT;
     let mut tracks = BTreeSet::new();
-    while tracks.len() < 2 * stage.agents.len() {
+    while tracks.len() < 2 * testbed.agents.len() {
         let packet = tokio::time::timeout_at(deadline, listener.packets.recv()).await;
         let packet = packet.ok().flatten();
         tracks.insert(
@@ -186,59 +191,59 @@ async fn add_region(stage: &mut Stage) -> Result<Round> {
         );
     }
     listener.leave().await;
-    let judgement = stage.observe(Touched::None, at, now_ms()).await;
+    let analysis = testbed.observe(FaultScope::None, at, now_ms()).await;
     Ok(Round {
         number: 0,
         hit: None,
         leader,
         detection_ms: None,
-        front_ms: None,
-        judgement,
+        balancer_ms: None,
+        analysis,
     })
 }
 
 /// Gracefully restarts a node with `program` and waits until the cluster has converged.
-async fn replace(stage: &mut Stage, number: u32, id: u64, program: &Path) -> Result<Round> {
-    stage.wait_until_live(LIVE_MAX).await?;
-    stage.refresh_homes()?;
-    let leader = stage.leader()?;
-    tokio::time::sleep(Duration::from_millis(BEFORE as u64)).await;
-    stage.record_from(now_ms() - BEFORE);
-    let people = stage.homes.iter().filter(|home| **home == id).count();
+async fn replace(testbed: &mut Testbed, number: u32, id: u64, program: &Path) -> Result<Round> {
+    testbed.wait_until_live(MEDIA_TIMEOUT).await?;
+    testbed.refresh_homes()?;
+    let leader = testbed.leader()?;
+    tokio::time::sleep(Duration::from_millis(PRE_FAULT_WINDOW as u64)).await;
+    testbed.record_from(now_ms() - PRE_FAULT_WINDOW);
+    let participants = testbed.homes.iter().filter(|home| **home == id).count();
     let at = now_ms();
-    tokio::task::block_in_place(|| stage.cluster.node(id).terminate())?;
+    tokio::task::block_in_place(|| testbed.cluster.node(id).terminate())?;
     let stopped = now_ms();
-    stage.cluster.node(id).set_binary(program);
-    stage.cluster.node(id).start()?;
-    tokio::task::block_in_place(|| stage.cluster.wait_until_answers(id))?;
+    testbed.cluster.node(id).set_binary(program);
+    testbed.cluster.node(id).start()?;
+    tokio::task::block_in_place(|| testbed.cluster.wait_until_answers(id))?;
     let responsive = now_ms();
-    stage
-        .wait_until_whole()
+    testbed
+        .wait_until_recovered()
         .with_context(|| format!("node {id} runs {} now", program.display()))?;
     let converged = now_ms();
-    let judgement = stage.observe(Touched::Node(id), at, converged).await;
+    let analysis = testbed.observe(FaultScope::Node(id), at, converged).await;
     let seconds = |from: Ms, to: Ms| (to - from) / 1e3;
-    say(&format!(
-        "node {id} with {people} participants: stopped after {:.1} s, responds {:.1} s later, converged {:.1} s after that; {}",
+    print_line(&format!(
+        "node {id} with {participants} participants: stopped after {:.1} s, responds {:.1} s later, converged {:.1} s after that; {}",
         seconds(at, stopped),
         seconds(stopped, responsive),
         seconds(responsive, converged),
-        stage.versions()?
+        testbed.versions()?
     ));
     Ok(Round {
         number,
         hit: Some(id),
         leader,
         detection_ms: None,
-        front_ms: stage
-            .fronts
+        balancer_ms: testbed
+            .balancer
             .marked_down_since(id, at)
             .map(|marked| marked - at),
-        judgement,
+        analysis,
     })
 }
 
-impl Stage {
+impl Testbed {
     /// Updates `homes` to the nodes that currently serve the clients.
     fn refresh_homes(&mut self) -> Result<()> {
         for (identity, home) in self.served()? {

@@ -6,11 +6,11 @@
 //! 2 for an inconclusive run.
 
 pub(crate) mod broken;
-pub(crate) mod conduct;
+pub(crate) mod executor;
 pub(crate) mod matrix;
 pub(crate) mod plan;
 pub(crate) mod timeline;
-pub(crate) mod work;
+pub(crate) mod workload;
 pub(crate) mod world;
 
 use std::path::PathBuf;
@@ -20,8 +20,8 @@ use clap::Args;
 
 use crate::doctor::Doctor;
 use crate::lab::{self, Names};
-use crate::nemesis::Class;
-use crate::{Verdict, outside, report, say};
+use crate::nemesis::FaultClass;
+use crate::{Verdict, porcupine, print_line, report};
 use plan::Plan;
 
 /// Options of `chaos run`.
@@ -39,17 +39,17 @@ pub(crate) struct Options {
     /// Inject only these faults, one at a time and `parts` times each. By default, faults of all
     /// kinds overlap.
     #[arg(long, value_delimiter = ',')]
-    faults: Vec<Class>,
+    faults: Vec<FaultClass>,
     /// Run a saved plan instead of generating one.
     #[arg(long)]
     plan: Option<PathBuf>,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 /// Options shared by the commands that run plans.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Common {
+pub(crate) struct CommonOptions {
     /// Output folder for plans, histories and reports.
     #[arg(long, default_value = "artifacts/chaos")]
     reports: PathBuf,
@@ -74,7 +74,7 @@ pub(crate) struct Smoke {
     #[arg(long, default_value_t = 3)]
     times: u32,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 /// Runs one plan.
@@ -82,7 +82,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     let plan = match (&options.plan, options.faults.is_empty()) {
         (Some(path), _) => Plan::read(path)?,
         (None, true) => {
-            let classes = Class::all();
+            let classes = FaultClass::all();
             Plan::combined(options.seed, options.nodes, &classes, options.parts)
         }
         (None, false) => Plan::alone(
@@ -93,44 +93,44 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
             options.parts,
         ),
     };
-    play(plan, options.common).await
+    run_plan(plan, options.common).await
 }
 
 /// Runs the smoke test plan: kills, pauses and partitions.
 pub(crate) async fn smoke(options: Smoke) -> Result<Verdict> {
-    let classes = [Class::Kill, Class::Pause, Class::Halves];
+    let classes = [FaultClass::Kill, FaultClass::Pause, FaultClass::Halves];
     let plan = Plan::alone("smoke", options.seed, 3, &classes, options.times);
-    play(plan, options.common).await
+    run_plan(plan, options.common).await
 }
 
 /// Creates the namespaces and re-executes in them. Inside the namespaces, runs the plan.
-async fn play(plan: Plan, common: Common) -> Result<Verdict> {
+async fn run_plan(plan: Plan, common: CommonOptions) -> Result<Verdict> {
     let Some(lab) = common.lab else {
-        outside::build()?;
-        return lab::play_bare(plan.nodes, &[]).await;
+        porcupine::build()?;
+        return lab::reexec_bare(plan.nodes, &[]).await;
     };
     let doctor = Doctor::examine();
     tokio::task::block_in_place(|| {
-        let outcome = carry_out(plan, Names(lab), &common, &doctor)?;
+        let outcome = execute_and_report(plan, Names(lab), &common, &doctor)?;
         Ok(outcome.verdict())
     })
 }
 
 /// Executes a plan and writes its report.
-fn carry_out(
+fn execute_and_report(
     plan: Plan,
     names: Names,
-    common: &Common,
+    common: &CommonOptions,
     doctor: &Doctor,
-) -> Result<conduct::Outcome> {
+) -> Result<executor::Outcome> {
     let folder = common.reports.join(&plan.name);
     std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-    say(&plan.told());
+    print_line(&plan.describe());
     plan.write(&folder.join("plan.json"))?;
-    let mut outcome = conduct::conduct(&plan, names, common, doctor, &folder)?;
+    let mut outcome = executor::execute(&plan, names, common, doctor, &folder)?;
     let history = folder.join("history.jsonl");
     outcome.history.write(&history)?;
-    outcome.opinions.push(outside::judge(&history));
+    outcome.results.push(porcupine::check(&history));
     report::write(&folder, &outcome)?;
     report::print(&outcome, &folder);
     Ok(outcome)

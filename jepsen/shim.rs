@@ -113,7 +113,7 @@ impl Page {
     }
 
     /// Returns true if no fault is set.
-    pub(crate) fn is_calm(&self) -> Result<bool> {
+    pub(crate) fn is_fault_free(&self) -> Result<bool> {
         for at in 0..INJECTED {
             if at != Field::WallDriftSinceNs as u64 && self.read(at)? != 0 {
                 return Ok(false);
@@ -156,10 +156,10 @@ mod tests {
         };
         let before = now()?;
         page.set(Field::WallOffsetNs, 86_400 * 1_000_000_000)?;
-        assert!(!page.is_calm()?);
+        assert!(!page.is_fault_free()?);
         assert!((86_400..86_430).contains(&(now()? - before)));
         page.set(Field::WallOffsetNs, 0)?;
-        assert!(page.is_calm()?);
+        assert!(page.is_fault_free()?);
         assert!((0..30).contains(&(now()? - before)));
         Ok(())
     }
@@ -187,7 +187,7 @@ mod tests {
             ones > 0 && ones < 4096 && ones.is_multiple_of(512),
             "{ones}"
         );
-        assert!(page.is_calm()?);
+        assert!(page.is_fault_free()?);
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use crate::history::{Action, History, Kind};
 
 /// The history and stop signals shared by all workers of a run.
 #[derive(Clone)]
-pub(crate) struct Shift {
+pub(crate) struct WorkerContext {
     pub(crate) history: History,
     stop: Arc<AtomicBool>,
     release: Arc<AtomicBool>,
@@ -27,7 +27,7 @@ pub(crate) struct Shift {
     processes: Arc<AtomicU64>,
 }
 
-impl Shift {
+impl WorkerContext {
     pub(crate) fn new(history: History) -> Self {
         Self {
             history,
@@ -39,7 +39,7 @@ impl Shift {
     }
 
     /// Returns true until the workload is stopped.
-    pub(crate) fn goes_on(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
@@ -83,7 +83,7 @@ impl Shift {
     /// Creates a logical process that sends its operations to `node`.
     pub(crate) fn process(&self, node: u64) -> Process {
         let mut process = Process {
-            shift: self.clone(),
+            context: self.clone(),
             name: String::new(),
             node,
         };
@@ -94,7 +94,7 @@ impl Shift {
     /// Sleeps for `time`, or until the workload is stopped.
     pub(crate) fn pause(&self, time: Duration) {
         let until = std::time::Instant::now() + time;
-        while self.goes_on() {
+        while self.is_running() {
             let left = until.saturating_duration_since(std::time::Instant::now());
             if left.is_zero() {
                 return;
@@ -124,14 +124,14 @@ where
 
 /// A Jepsen process: runs one operation at a time, and takes a new name after an indeterminate one.
 pub(crate) struct Process {
-    shift: Shift,
+    context: WorkerContext,
     name: String,
     node: u64,
 }
 
 impl Process {
     fn rename(&mut self) {
-        let number = self.shift.processes.fetch_add(1, Ordering::Relaxed);
+        let number = self.context.processes.fetch_add(1, Ordering::Relaxed);
         self.name = number.to_string();
     }
 
@@ -149,7 +149,7 @@ impl Process {
             value: value.to_owned(),
             node: self.node,
         };
-        self.shift.history.invoke(&action);
+        self.context.history.invoke(&action);
         action
     }
 
@@ -161,7 +161,7 @@ impl Process {
         version: Option<u64>,
         error: Option<String>,
     ) {
-        self.shift.history.add(action, kind, version, error);
+        self.context.history.add(action, kind, version, error);
         if kind == Kind::Info {
             self.rename();
         }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use testkit::client::{Client, Options};
 use testkit::{room_service, token};
 
-use crate::checker;
+use crate::check::durability;
 use crate::history::{History, Kind, Operation};
 
 /// A worker that runs operations against one node until stopped.
@@ -31,7 +31,7 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
@@ -45,7 +45,7 @@ impl Worker {
         };
         let mut clients = Vec::new();
         let mut count = 0;
-        while self.goes_on() {
+        while self.is_running() {
             let identity = format!("{}-{}-{count}", self.room, self.node);
             count += 1;
             record(Kind::Invoke, "join", &identity, None);
@@ -77,7 +77,7 @@ impl Worker {
     /// Creates rooms with metadata.
     pub(crate) fn write(&self) {
         let mut count = 0;
-        while self.goes_on() {
+        while self.is_running() {
             let name = format!("{}-room-{}-{count}", self.room, self.node);
             count += 1;
             let body = json!({ "name": name, "metadata": name, "emptyTimeout": 600 });
@@ -90,7 +90,7 @@ impl Worker {
         /// Delay between updates, because each is broadcast to the whole room.
         const PAUSE: Duration = Duration::from_millis(50);
         let mut count = 0;
-        while self.goes_on() {
+        while self.is_running() {
             count += 1;
             let number = format!("{count:08}");
             let body = json!({ "room": room, "identity": identity, "metadata": number });
@@ -130,13 +130,13 @@ fn outcome_of(failure: &anyhow::Error) -> Kind {
 }
 
 /// The final state, as read from one node.
-pub(crate) struct Survey {
+pub(crate) struct FinalState {
     joined: BTreeSet<String>,
     published: BTreeSet<String>,
     written: BTreeSet<String>,
 }
 
-impl Survey {
+impl FinalState {
     /// Reads the participants and publishers of `room`, and the rooms that the workers created.
     pub(crate) fn read(url: &str, room: &str) -> Result<Self> {
         let listed = room_service::call(url, "ListParticipants", room, &json!({ "room": room }))?;
@@ -170,11 +170,11 @@ impl Survey {
 
     /// Returns a violation for each lost or phantom value.
     pub(crate) fn check(&self, operations: &[Operation]) -> Vec<String> {
-        let mut violations = checker::lost(operations, "join", &self.joined);
-        violations.extend(checker::lost(operations, "publish", &self.published));
-        violations.extend(checker::lost(operations, "write", &self.written));
-        violations.extend(checker::phantoms(operations, "join", &self.joined));
-        violations.extend(checker::phantoms(operations, "write", &self.written));
+        let mut violations = durability::lost(operations, "join", &self.joined);
+        violations.extend(durability::lost(operations, "publish", &self.published));
+        violations.extend(durability::lost(operations, "write", &self.written));
+        violations.extend(durability::phantoms(operations, "join", &self.joined));
+        violations.extend(durability::phantoms(operations, "write", &self.written));
         violations
     }
 }

@@ -5,8 +5,8 @@
 //! data.
 
 mod connections;
-pub(super) mod signal;
 mod participant;
+pub(super) mod signal;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::attacker_address;
 use super::process::limit_files;
 use super::scenario::Scenario;
-use crate::{Verdict, say};
+use crate::{Verdict, print_line};
 
 /// Timeout for a TCP connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -87,8 +87,8 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
             Vec::new()
         }
     };
-    say(&serde_json::to_string(&summary)?);
-    Ok(Verdict::Told(Some(0)))
+    print_line(&serde_json::to_string(&summary)?);
+    Ok(Verdict::Exit(Some(0)))
 }
 
 /// Connects from one of the attacker's addresses.
@@ -102,6 +102,9 @@ pub(super) async fn connect(number: u32, to: SocketAddr) -> Result<TcpStream> {
 /// too weak.
 fn at_least(count: &Counter, minimum: u64, what: &str) -> Result<String> {
     let count = count.get();
-    ensure!(count >= minimum, "only {count} {what}, expected at least {minimum}");
+    ensure!(
+        count >= minimum,
+        "only {count} {what}, expected at least {minimum}"
+    );
     Ok(format!("{count} {what}"))
 }

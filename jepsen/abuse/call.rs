@@ -19,7 +19,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
 use super::media::PACKET_INTERVAL;
-use super::{UnixSeconds, newcomer_address, now, caller_address};
+use super::{UnixSeconds, caller_address, newcomer_address, now};
 
 /// The room of the call. Attackers join it too.
 pub(super) const ROOM: &str = "call";
@@ -67,7 +67,11 @@ impl Caller {
             observations: Arc::default(),
         };
         let (ready, is_ready) = std::sync::mpsc::channel();
-        let (url, identity, observations) = (url.to_owned(), caller.identity.clone(), caller.observations.clone());
+        let (url, identity, observations) = (
+            url.to_owned(),
+            caller.identity.clone(),
+            caller.observations.clone(),
+        );
         std::thread::Builder::new()
             .name(identity.clone())
             .spawn(move || {
@@ -75,10 +79,16 @@ impl Caller {
                     .enable_all()
                     .build();
                 let result = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
-                    runtime.block_on(run_participant(&url, &identity, node, &observations, &ready))
+                    runtime.block_on(run_participant(
+                        &url,
+                        &identity,
+                        node,
+                        &observations,
+                        &ready,
+                    ))
                 });
                 let why = result.map_or_else(|error| format!("{error:#}"), |()| "left".to_owned());
-                observations.lock().expect("no holder panics").ended = Some(why.clone());
+                observations.lock().expect("lock is not poisoned").ended = Some(why.clone());
                 let _ = ready.send(Err(anyhow!(why)));
             })?;
         is_ready
@@ -92,7 +102,7 @@ impl Caller {
     }
 
     pub(super) fn observations(&self) -> MutexGuard<'_, Observations> {
-        self.observations.lock().expect("no holder panics")
+        self.observations.lock().expect("lock is not poisoned")
     }
 }
 
@@ -112,7 +122,7 @@ async fn run_participant(
     let none = mpsc::channel(1).1;
     let messages = std::mem::replace(&mut client.messages, none);
     {
-        let mut observations = observations.lock().expect("no holder panics");
+        let mut observations = observations.lock().expect("lock is not poisoned");
         let own = client.join.participant.as_ref();
         observations.sid = own.map(|own| own.sid.clone()).unwrap_or_default();
         observations.track = info.sid;
@@ -147,20 +157,29 @@ async fn write(client: &Client, observations: &Mutex<Observations>) -> Result<()
     for number in 1_u32.. {
         tick.tick().await;
         client.send(&number.to_be_bytes(), TOPIC, true).await?;
-        observations.lock().expect("no holder panics").sent = number;
+        observations.lock().expect("lock is not poisoned").sent = number;
     }
     Ok(())
 }
 
-async fn receive_media(mut packets: mpsc::Receiver<Packet>, observations: &Mutex<Observations>) -> Result<()> {
+async fn receive_media(
+    mut packets: mpsc::Receiver<Packet>,
+    observations: &Mutex<Observations>,
+) -> Result<()> {
     while let Some(packet) = packets.recv().await {
-        let mut observations = observations.lock().expect("no holder panics");
-        observations.tracks.entry(packet.ssrc).or_insert(packet.track);
+        let mut observations = observations.lock().expect("lock is not poisoned");
+        observations
+            .tracks
+            .entry(packet.ssrc)
+            .or_insert(packet.track);
     }
     bail!("media channel closed")
 }
 
-async fn read(mut messages: mpsc::Receiver<Message>, observations: &Mutex<Observations>) -> Result<()> {
+async fn read(
+    mut messages: mpsc::Receiver<Message>,
+    observations: &Mutex<Observations>,
+) -> Result<()> {
     while let Some(message) = messages.recv().await {
         let is_of_call = matches!(
             &message.packet.value,
@@ -169,7 +188,7 @@ async fn read(mut messages: mpsc::Receiver<Message>, observations: &Mutex<Observ
         let number = message.user().and_then(|payload| payload.first_chunk());
         if let Some(number) = number.filter(|_| is_of_call) {
             let number = u32::from_be_bytes(*number);
-            let mut observations = observations.lock().expect("no holder panics");
+            let mut observations = observations.lock().expect("lock is not poisoned");
             let from = message.packet.participant_identity;
             observations
                 .received
@@ -195,7 +214,7 @@ async fn watch_departures(client: &Client, observations: &Mutex<Observations>) -
                             && one.identity.starts_with("caller-")
                     });
                     let gone: Vec<String> = gone.map(|one| one.identity.clone()).collect();
-                    observations.lock().expect("no holder panics").departures.extend(gone);
+                    observations.lock().expect("lock is not poisoned").departures.extend(gone);
                 }
                 Ok(Response::Leave(leave)) => why = format!("the server ended the session: {leave:?}"),
                 Ok(_) | Err(RecvError::Lagged(_)) => {}

@@ -9,7 +9,7 @@ use serde_json::json;
 use testkit::token;
 use tokio::io::AsyncWriteExt as _;
 
-use super::attack::signal::{request_frame, drain, connect_signal};
+use super::attack::signal::{connect_signal, drain, request_frame};
 use super::testbed::Testbed;
 use crate::api::Api;
 
@@ -81,8 +81,12 @@ async fn join(number: u32, port: std::net::SocketAddr, name: &str) -> Result<()>
             name: name.to_owned(),
             ..Default::default()
         };
-        stream.write_all(&request_frame(Request::AddTrack(track))).await?;
-        stream.write_all(&request_frame(Request::Offer(offer))).await?;
+        stream
+            .write_all(&request_frame(Request::AddTrack(track)))
+            .await?;
+        stream
+            .write_all(&request_frame(Request::Offer(offer)))
+            .await?;
         drain(&mut stream, Duration::from_millis(100)).await;
         Ok(())
     };

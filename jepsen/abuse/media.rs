@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use super::UnixSeconds;
 use super::stalls::StallProbe;
 use crate::wire::capture::Reader;
-use crate::wire::packet::Meaning;
+use crate::wire::packet::PacketKind;
 
 /// Capture filter for the participants' RTP, excluding RTCP (RFC 5761 §4).
 const FILTER: &str =
@@ -68,13 +68,13 @@ impl MediaCapture {
         std::thread::spawn(move || -> Result<()> {
             let mut reader = Reader::new(output)?;
             while let Some(datagram) = reader.next()? {
-                if let Meaning::Rtp { ssrc, .. } = datagram.meaning() {
+                if let PacketKind::Rtp { ssrc, .. } = datagram.classify() {
                     let path = StreamPath {
                         from: *datagram.from.ip(),
                         to: *datagram.to.ip(),
                         ssrc,
                     };
-                    let mut received = received.lock().expect("no holder panics");
+                    let mut received = received.lock().expect("lock is not poisoned");
                     received.entry(path).or_default().push(datagram.at);
                 }
             }
@@ -92,10 +92,12 @@ impl MediaCapture {
         stalls: &StallProbe,
         publisher: impl Fn(StreamPath) -> Option<Ipv4Addr>,
     ) -> Vec<(StreamPath, MediaPause)> {
-        let arrivals = self.arrivals.lock().expect("no holder panics");
+        let arrivals = self.arrivals.lock().expect("lock is not poisoned");
         let is_participant = |address: &Ipv4Addr| address.octets()[2] == 1;
         let received = arrivals.iter().filter(|(path, times)| {
-            let before = times.iter().any(|at| (from - ACTIVE_WINDOW..from).contains(at));
+            let before = times
+                .iter()
+                .any(|at| (from - ACTIVE_WINDOW..from).contains(at));
             is_participant(&path.to) && before
         });
         received
@@ -103,8 +105,9 @@ impl MediaCapture {
                 let source = publisher(*path);
                 let sent = arrivals.iter().find(|(up, _)| Some(up.from) == source);
                 let discount = |begin: UnixSeconds, end: UnixSeconds| {
-                    let paused =
-                        sent.map_or(0.0, |(_, times)| longest_pause(times, begin - TRANSIT_MAX, end));
+                    let paused = sent.map_or(0.0, |(_, times)| {
+                        longest_pause(times, begin - TRANSIT_MAX, end)
+                    });
                     stalls.within(begin, end).max(paused - PACKET_INTERVAL)
                 };
                 (*path, silence(times, from, to, discount))
@@ -121,7 +124,11 @@ impl Drop for MediaCapture {
 }
 
 /// Returns the intervals between packets in `from..to`, including those at both edges.
-fn pauses(times: &[UnixSeconds], from: UnixSeconds, to: UnixSeconds) -> impl Iterator<Item = (UnixSeconds, UnixSeconds)> {
+fn pauses(
+    times: &[UnixSeconds],
+    from: UnixSeconds,
+    to: UnixSeconds,
+) -> impl Iterator<Item = (UnixSeconds, UnixSeconds)> {
     let first = times.partition_point(|at| *at < from);
     let last = times.partition_point(|at| *at <= to);
     let inner = times.get(first..last).unwrap_or_default();

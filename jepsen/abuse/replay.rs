@@ -141,7 +141,10 @@ impl Recording {
         };
         let Some((call, deliver)) = recorded else {
             let error_output = joining.wait_with_output().await?.stderr;
-            bail!("no call was intercepted: {}", String::from_utf8_lossy(&error_output));
+            bail!(
+                "no call was intercepted: {}",
+                String::from_utf8_lossy(&error_output)
+            );
         };
         Ok(Self {
             call,

@@ -44,7 +44,7 @@ impl Measurements {
     /// Formats the result for the terminal.
     pub(super) fn line(&self) -> String {
         let verdict = match self.violations.len() {
-            0 => "holds".to_owned(),
+            0 => "passed".to_owned(),
             count => format!("VIOLATED ({count})"),
         };
         let mut text = format!(
@@ -86,12 +86,12 @@ impl AbuseReport {
     /// Formats all results as a Markdown table.
     pub(super) fn table(&self) -> String {
         let mut text = String::from(
-            "\n| scenario          | media silent, ms | memory, MB | writes | longest pause, ms | joins, longest ms | log lines | signal, kB/s | verdict  |\
+            "\n| scenario          | media gap, ms    | memory, MB | writes | longest pause, ms | joins, longest ms | log lines | signal, kB/s | verdict  |\
              \n|-------------------|------------------|------------|--------|-------------------|-------------------|-----------|--------------|----------|\n",
         );
         for result in &self.results {
             let verdict = if result.violations.is_empty() {
-                "holds"
+                "passed"
             } else {
                 "VIOLATED"
             };

@@ -28,7 +28,7 @@ impl MemorySampler {
                     let Some(bytes) = resident(*pid) else {
                         continue;
                     };
-                    let mut into = into.lock().expect("no holder panics");
+                    let mut into = into.lock().expect("lock is not poisoned");
                     let (_, peak) = into.entry(*pid).or_insert((bytes, bytes));
                     *peak = bytes.max(*peak);
                 }
@@ -40,7 +40,7 @@ impl MemorySampler {
 
     /// Returns the largest memory growth of any process so far, in MB.
     pub(super) fn growth_mb(&self) -> f64 {
-        let seen = self.seen.lock().expect("no holder panics");
+        let seen = self.seen.lock().expect("lock is not poisoned");
         let growth = seen.values().map(|(first, peak)| peak - first);
         growth.max().unwrap_or_default() as f64 / 1e6
     }

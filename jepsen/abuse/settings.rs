@@ -111,7 +111,11 @@ fn start_with(testbed: &Testbed, more: &Value) -> Result<String> {
         output.read_to_string(&mut error_output)?;
     }
     // A node that only warns and keeps running has not rejected the settings.
-    Ok(if runs { "it starts".to_owned() } else { error_output })
+    Ok(if runs {
+        "it starts".to_owned()
+    } else {
+        error_output
+    })
 }
 
 /// Checks that a production node responds with 404 under `/demo/api`. Returns the number of paths

@@ -38,7 +38,10 @@ impl StallProbe {
                     std::thread::sleep(SLEEP);
                     let woke = now();
                     if woke - last > SLEEP.as_secs_f64() + TOLERANCE {
-                        stalls.lock().expect("no holder panics").push((last, woke));
+                        stalls
+                            .lock()
+                            .expect("lock is not poisoned")
+                            .push((last, woke));
                     }
                     last = woke;
                 }
@@ -50,7 +53,7 @@ impl StallProbe {
     /// Returns the total stall time of the worst CPU in `from..to`, in seconds.
     pub(super) fn within(&self, from: UnixSeconds, to: UnixSeconds) -> f64 {
         let of = |stalls: &Stalls| {
-            let stalls = stalls.lock().expect("no holder panics");
+            let stalls = stalls.lock().expect("lock is not poisoned");
             overlap(&stalls, from, to)
         };
         self.cpus.iter().map(of).fold(0.0, f64::max)
@@ -59,7 +62,7 @@ impl StallProbe {
     /// Returns the longest stall in `from..to`, in seconds.
     pub(super) fn longest(&self, from: UnixSeconds, to: UnixSeconds) -> f64 {
         let stalls = self.cpus.iter().flat_map(|stalls| {
-            let stalls = stalls.lock().expect("no holder panics");
+            let stalls = stalls.lock().expect("lock is not poisoned");
             stalls.clone()
         });
         stalls

@@ -19,16 +19,16 @@ use tempfile::TempDir;
 use testkit::cluster::{Cluster, Place, binary, free_udp, wait};
 
 use super::attack::{AttackConfig, Target};
-use super::call::{ROOM, Caller, newcomer};
+use super::call::{Caller, ROOM, newcomer};
 use super::media::{MediaCapture, StreamPath};
 use super::process::limit_files;
 use super::report::Measurements;
+use super::resources::{MemorySampler, received_by};
 use super::scenario::{
     GROWTH_MAX_MB, LOG_LINES_PER_SECOND_MAX, SIGNAL_BYTES_PER_SECOND_MAX, SILENCE_MAX_MS, Scenario,
     WRITE_PAUSE_MAX_MS,
 };
 use super::stalls::StallProbe;
-use super::resources::{MemorySampler, received_by};
 use super::writer::{Writer, participants};
 use super::{UnixSeconds, node_address, now};
 use crate::lab::NODES;
@@ -94,7 +94,11 @@ impl Testbed {
         wait(
             Duration::from_secs(20),
             "each participant receives all others",
-            || Ok(callers.iter().all(|caller| caller.observations().tracks.len() == others)),
+            || {
+                Ok(callers
+                    .iter()
+                    .all(|caller| caller.observations().tracks.len() == others))
+            },
         )?;
         Ok(Self {
             cluster,
@@ -187,7 +191,11 @@ impl Testbed {
         let lines = self.log_lines();
         let signals = self.signal_bytes();
         let term = self.term();
-        let sent: Vec<u32> = self.callers.iter().map(|caller| caller.observations().sent).collect();
+        let sent: Vec<u32> = self
+            .callers
+            .iter()
+            .map(|caller| caller.observations().sent)
+            .collect();
         let writer = Writer::start(format!("register-{}", self.observed), urls.clone());
         let newcomers = Newcomers::start(self.observed * 1000, urls);
         let begin = now();
@@ -226,7 +234,9 @@ impl Testbed {
         }
         if signal_bytes_per_second > SIGNAL_BYTES_PER_SECOND_MAX {
             let rate = signal_bytes_per_second / 1e6;
-            violations.push(format!("a participant was sent {rate:.1} MB/s of signal messages"));
+            violations.push(format!(
+                "a participant was sent {rate:.1} MB/s of signal messages"
+            ));
         }
         let written = writer.stop().unwrap_or_default();
         let write_pause_ms = written.longest_pause(begin, end) * 1e3;
@@ -284,15 +294,24 @@ impl Testbed {
     }
 
     /// Returns the longest media gap, and a violation for each gap over the limit.
-    fn silence(&self, begin: UnixSeconds, end: UnixSeconds) -> (super::media::MediaPause, Vec<String>) {
+    fn silence(
+        &self,
+        begin: UnixSeconds,
+        end: UnixSeconds,
+    ) -> (super::media::MediaPause, Vec<String>) {
         let mut publishers = BTreeMap::new();
         for caller in &self.callers {
             publishers.insert(caller.observations().track.clone(), caller.address());
         }
         let publisher = |path: StreamPath| {
-            let receiver = self.callers.iter().find(|caller| caller.address() == path.to)?;
+            let receiver = self
+                .callers
+                .iter()
+                .find(|caller| caller.address() == path.to)?;
             let observations = receiver.observations();
-            publishers.get(observations.tracks.get(&path.ssrc)?).copied()
+            publishers
+                .get(observations.tracks.get(&path.ssrc)?)
+                .copied()
         };
         let silences = self.capture.silences(begin, end, &self.stalls, publisher);
         let mut worst = super::media::MediaPause::default();
@@ -323,7 +342,11 @@ impl Testbed {
     /// Checks that all reliable messages numbered after `since` arrive in order. Returns the
     /// violations.
     fn check_messages(&self, since: &[u32]) -> Vec<String> {
-        let sent: Vec<u32> = self.callers.iter().map(|caller| caller.observations().sent).collect();
+        let sent: Vec<u32> = self
+            .callers
+            .iter()
+            .map(|caller| caller.observations().sent)
+            .collect();
         let wrong = || {
             let mut found = Vec::new();
             for receiver in &self.callers {
@@ -401,7 +424,9 @@ impl Testbed {
 
     fn signal_bytes(&self) -> Vec<u64> {
         let callers = self.callers.iter();
-        callers.map(|caller| received_by(caller.address())).collect()
+        callers
+            .map(|caller| received_by(caller.address()))
+            .collect()
     }
 
     /// Copies the nodes' logs.
@@ -465,7 +490,7 @@ impl Attacker {
     fn start(config: &AttackConfig) -> Result<Self> {
         let process = Command::new("nice")
             .args(["-n", ATTACKER_NICENESS])
-            .arg(std::env::current_exe().context("where is this program?")?)
+            .arg(std::env::current_exe().context("cannot locate the current executable")?)
             .args(["attack", &serde_json::to_string(config)?])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -10,7 +10,7 @@ use anyhow::{Result, anyhow};
 use serde_json::{Value, json};
 
 use super::{UnixSeconds, now};
-use crate::api::{Answer, Api};
+use crate::api::{Api, CallOutcome};
 
 /// Number of rooms whose metadata is written in turn.
 const REGISTERS: usize = 8;
@@ -70,7 +70,10 @@ fn write(name: &str, urls: &[String], stop: &AtomicBool) -> WriteResults {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let usable = written.registers.iter().filter(|one| one.indeterminate.is_none());
+        let usable = written
+            .registers
+            .iter()
+            .filter(|one| one.indeterminate.is_none());
         let (method, index) = if usable.count() < REGISTERS {
             made += 1;
             written.registers.push(Register {
@@ -92,17 +95,17 @@ fn write(name: &str, urls: &[String], stop: &AtomicBool) -> WriteResults {
             json!({ "room": register.name, "metadata": number.to_string() })
         };
         match api.call(method, &register.name, &body) {
-            Answer::Done(_) => {
+            CallOutcome::Done(_) => {
                 register.acknowledged = number;
                 written.acknowledged.push(now());
             }
-            Answer::Refused(code, text) => {
+            CallOutcome::Refused(code, text) => {
                 written.last_failure = Some(format!("{code}: {text}"));
                 if method == "CreateRoom" {
                     written.registers.pop();
                 }
             }
-            Answer::Unknown(text) => {
+            CallOutcome::Unknown(text) => {
                 register.indeterminate = Some(number);
                 written.last_failure = Some(text);
             }
@@ -132,11 +135,11 @@ impl WriteResults {
         let deadline = Instant::now() + READ_TIMEOUT;
         let rooms = loop {
             let last = match api.call("ListRooms", "", &json!({ "names": names })) {
-                Answer::Done(listed) => {
+                CallOutcome::Done(listed) => {
                     break listed["rooms"].as_array().cloned().unwrap_or_default();
                 }
-                Answer::Refused(code, text) => format!("{code}: {text}"),
-                Answer::Unknown(text) => text,
+                CallOutcome::Refused(code, text) => format!("{code}: {text}"),
+                CallOutcome::Unknown(text) => text,
             };
             if Instant::now() > deadline {
                 return vec![format!("nothing can be read at {url}: {last}")];
@@ -165,7 +168,7 @@ impl Register {
 /// Lists the identity and sid of each participant in `room`.
 pub(super) fn participants(url: &str, room: &str) -> Result<Vec<(String, String)>> {
     match Api::new(url).call("ListParticipants", room, &json!({ "room": room })) {
-        Answer::Done(listed) => {
+        CallOutcome::Done(listed) => {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             let listed = listed["participants"].as_array().cloned();
             let listed = listed.unwrap_or_default();
@@ -174,8 +177,8 @@ pub(super) fn participants(url: &str, room: &str) -> Result<Vec<(String, String)
                 .map(|one| (text(&one["identity"]), text(&one["sid"])))
                 .collect())
         }
-        Answer::Refused(code, text) => Err(anyhow!("{code}: {text}")),
-        Answer::Unknown(text) => Err(anyhow!(text)),
+        CallOutcome::Refused(code, text) => Err(anyhow!("{code}: {text}")),
+        CallOutcome::Unknown(text) => Err(anyhow!(text)),
     }
 }
 

@@ -1,10 +1,10 @@
 //! Checks that nodes have the same state at the same log index.
 
-use super::Opinion;
+use super::CheckResult;
 
 /// Each node's state hash at one log index.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Agreement {
+pub(crate) struct HashSample {
     /// The phase of the run, such as "at the end".
     pub(crate) when: String,
     pub(crate) index: u64,
@@ -12,23 +12,23 @@ pub(crate) struct Agreement {
 }
 
 /// Checks that all nodes have the same hash in each sample.
-pub(crate) fn judge(agreements: &[Agreement]) -> Opinion {
-    let mut opinion = Opinion::new("convergence");
-    opinion.looked_at = format!("{} log indices", agreements.len());
-    for agreement in agreements {
-        let first = agreement.hashes.first().map(|(_, hash)| hash);
-        if agreement.hashes.iter().any(|(_, hash)| Some(hash) != first) {
-            opinion.violated(format!(
+pub(crate) fn check(samples: &[HashSample]) -> CheckResult {
+    let mut result = CheckResult::new("convergence");
+    result.summary = format!("{} log indices", samples.len());
+    for sample in samples {
+        let first = sample.hashes.first().map(|(_, hash)| hash);
+        if sample.hashes.iter().any(|(_, hash)| Some(hash) != first) {
+            result.violated(format!(
                 "{}: the state at log index {} differs: {:?}",
-                agreement.when, agreement.index, agreement.hashes
+                sample.when, sample.index, sample.hashes
             ));
         }
-        if agreement.hashes.iter().any(|(_, hash)| hash.is_empty()) {
-            let reason = format!("{}: a node reported no hash", agreement.when);
-            opinion.undecided.push(reason);
+        if sample.hashes.iter().any(|(_, hash)| hash.is_empty()) {
+            let reason = format!("{}: a node reported no hash", sample.when);
+            result.undecided.push(reason);
         }
     }
-    opinion
+    result
 }
 
 #[cfg(test)]
@@ -37,16 +37,13 @@ mod tests {
 
     #[test]
     fn detects_a_diverged_state_hash() {
-        let agreement = |hashes: [&str; 3]| Agreement {
+        let sample = |hashes: [&str; 3]| HashSample {
             when: "at the end".to_owned(),
             index: 7,
             hashes: (1..).zip(hashes.map(str::to_owned)).collect(),
         };
-        assert_eq!(judge(&[agreement(["a", "a", "a"])]).count, 0);
-        assert_eq!(
-            judge(&[agreement(["a", "b", "a"]), agreement(["a"; 3])]).count,
-            1
-        );
-        assert_eq!(judge(&[agreement([""; 3])]).undecided.len(), 1);
+        assert_eq!(check(&[sample(["a", "a", "a"])]).count, 0);
+        assert_eq!(check(&[sample(["a", "b", "a"]), sample(["a"; 3])]).count, 1);
+        assert_eq!(check(&[sample([""; 3])]).undecided.len(), 1);
     }
 }

@@ -1,31 +1,34 @@
 //! Checks that a run had enough operations and faults to be meaningful.
 
-use super::Opinion;
+use super::CheckResult;
 
 /// A minimum count that a run must reach.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Need {
+pub(crate) struct Requirement {
     /// Name of the count, such as "acknowledged writes during faults".
     pub(crate) what: String,
-    pub(crate) least: u64,
+    pub(crate) minimum: u64,
     pub(crate) seen: u64,
 }
 
 /// Marks the run as undecided for each requirement that it misses.
-pub(crate) fn judge(needs: &[Need]) -> Opinion {
-    let mut opinion = Opinion::new("coverage");
-    let counts: Vec<String> = needs
+pub(crate) fn check(requirements: &[Requirement]) -> CheckResult {
+    let mut result = CheckResult::new("coverage");
+    let counts: Vec<String> = requirements
         .iter()
-        .map(|need| format!("{} {}", need.seen, need.what))
+        .map(|requirement| format!("{} {}", requirement.seen, requirement.what))
         .collect();
-    opinion.looked_at = counts.join(", ");
-    for need in needs.iter().filter(|need| need.seen < need.least) {
-        opinion.undecided.push(format!(
+    result.summary = counts.join(", ");
+    for requirement in requirements
+        .iter()
+        .filter(|requirement| requirement.seen < requirement.minimum)
+    {
+        result.undecided.push(format!(
             "only {} {}, {} are needed",
-            need.seen, need.what, need.least
+            requirement.seen, requirement.what, requirement.minimum
         ));
     }
-    opinion
+    result
 }
 
 #[cfg(test)]
@@ -34,12 +37,17 @@ mod tests {
 
     #[test]
     fn run_below_minimum_coverage_is_undecided() {
-        let need = |seen| Need {
+        let requirement = |seen| Requirement {
             what: "writes".to_owned(),
-            least: 10,
+            minimum: 10,
             seen,
         };
-        assert!(judge(&[need(10)]).undecided.is_empty());
-        assert_eq!(judge(&[need(9), need(0), need(11)]).undecided.len(), 2);
+        assert!(check(&[requirement(10)]).undecided.is_empty());
+        assert_eq!(
+            check(&[requirement(9), requirement(0), requirement(11)])
+                .undecided
+                .len(),
+            2
+        );
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{Opinion, seconds};
+use super::{CheckResult, seconds};
 
 /// Messages sent up to this many nanoseconds before a power loss may be lost, because nodes buffer
 /// them only in memory.
@@ -21,7 +21,7 @@ pub(crate) struct Received {
     pub(crate) numbers: Vec<u64>,
     /// Inclusive range of message numbers sent while the receiver was connected. `None` if either
     /// side rejoined, which permits losses.
-    pub(crate) promised: Option<(u64, u64)>,
+    pub(crate) expected: Option<(u64, u64)>,
     /// Send time of each message from number 1, in nanoseconds of the history's clock.
     pub(crate) sent: Arc<[u64]>,
 }
@@ -73,24 +73,25 @@ pub(crate) fn has_losses(received: &Received) -> bool {
 /// Returns the numbers of expected messages that did not arrive.
 fn missing(received: &Received) -> Vec<u64> {
     let seen: BTreeSet<u64> = received.numbers.iter().copied().collect();
-    let promised = received.promised.into_iter();
-    let promised = promised.flat_map(|(from, to)| from..=to);
-    promised.filter(|number| !seen.contains(number)).collect()
+    let expected = received.expected.into_iter();
+    let expected = expected.flat_map(|(from, to)| from..=to);
+    expected.filter(|number| !seen.contains(number)).collect()
 }
 
 /// Checks all message streams. Losses around the `power` intervals (power loss to recovery) are
 /// only counted. `unread` lists streams that never resumed, which is always a violation.
-pub(crate) fn judge(all: &[Received], power: &[(u64, u64)], unread: &[String]) -> Opinion {
+pub(crate) fn check(all: &[Received], power: &[(u64, u64)], unread: &[String]) -> CheckResult {
     let may_be_lost = |at: u64| {
-        let within =
-            |(from, to): &(u64, u64)| (from.saturating_sub(LOSS_WINDOW_BEFORE)..to + LOSS_WINDOW_AFTER).contains(&at);
+        let within = |(from, to): &(u64, u64)| {
+            (from.saturating_sub(LOSS_WINDOW_BEFORE)..to + LOSS_WINDOW_AFTER).contains(&at)
+        };
         power.iter().any(within)
     };
-    let mut opinion = Opinion::new("reliable data");
+    let mut result = CheckResult::new("reliable data");
     let mut total = Counts::default();
     let mut worst = (0, String::new());
     for description in unread {
-        opinion.violated(format!("a stream is silent: {description}"));
+        result.violated(format!("a stream is silent: {description}"));
     }
     for received in all {
         let mut lost = missing(received);
@@ -107,23 +108,23 @@ pub(crate) fn judge(all: &[Received], power: &[(u64, u64)], unread: &[String]) -
         total.received += counts.received;
         total.lost += counts.lost;
         if counts.duplicates > 0 {
-            opinion.violated(format!(
+            result.violated(format!(
                 "{}: {} messages were duplicated",
                 received.stream, counts.duplicates
             ));
         }
         if counts.reordered > 0 {
-            opinion.violated(format!(
+            result.violated(format!(
                 "{}: {} messages were reordered",
                 received.stream, counts.reordered
             ));
         }
         lost.retain(|number| !may_be_lost(received.sent(*number)));
-        if let Some((from, to)) = received.promised
+        if let Some((from, to)) = received.expected
             && let Some(first) = lost.first()
         {
             let numbers: Vec<String> = lost.iter().take(10).map(u64::to_string).collect();
-            opinion.violated(format!(
+            result.violated(format!(
                 "{}: {} of the messages {from} to {to} were lost, starting with {}, sent at {}",
                 received.stream,
                 lost.len(),
@@ -132,14 +133,14 @@ pub(crate) fn judge(all: &[Received], power: &[(u64, u64)], unread: &[String]) -
             ));
         }
     }
-    opinion.looked_at = format!(
+    result.summary = format!(
         "{} messages on {} streams, {} lost{}",
         total.received,
         all.len(),
         total.lost,
         worst.1
     );
-    opinion
+    result
 }
 
 #[cfg(test)]
@@ -150,20 +151,23 @@ mod tests {
         Received {
             stream: "a to b".to_owned(),
             numbers: numbers.to_vec(),
-            promised: Some((1, 4)),
+            expected: Some((1, 4)),
             sent: (0..5).map(|second| second * 1_000_000_000).collect(),
         }
     }
 
     #[test]
     fn accepts_exactly_once_in_order_delivery() {
-        assert_eq!(judge(&[received(&[1, 2, 3, 4, 5])], &[], &[]).count, 0);
+        assert_eq!(check(&[received(&[1, 2, 3, 4, 5])], &[], &[]).count, 0);
     }
 
     #[test]
     fn detects_a_message_stream_that_never_resumes() {
         let description = "10 of 20 messages".to_owned();
-        assert_eq!(judge(&[received(&[1, 2, 3, 4])], &[], &[description]).count, 1);
+        assert_eq!(
+            check(&[received(&[1, 2, 3, 4])], &[], &[description]).count,
+            1
+        );
     }
 
     fn counted(received: &Received) -> Counts {
@@ -185,7 +189,7 @@ mod tests {
         let lost = counted(&received(&[1, 2, 4]));
         assert_eq!((lost.duplicates, lost.reordered, lost.lost), (0, 0, 1));
         for numbers in [&[1, 2, 2, 3, 4][..], &[1, 3, 2, 4], &[1, 2, 4]] {
-            assert_eq!(judge(&[received(numbers)], &[], &[]).count, 1);
+            assert_eq!(check(&[received(numbers)], &[], &[]).count, 1);
         }
     }
 
@@ -195,13 +199,13 @@ mod tests {
         let after = |at: u64| {
             let mut stream = received(&[1, 2, 4]);
             stream.sent = stream.sent.iter().map(|sent| sent + at).collect();
-            judge(&[stream], &[(20 * second, 30 * second)], &[])
+            check(&[stream], &[(20 * second, 30 * second)], &[])
         };
         // The third message is sent two seconds later than the first.
         for (at, violations) in [(12, 1), (13, 0), (32, 0), (33, 1)] {
-            let opinion = after(at * second);
-            assert_eq!(opinion.count, violations, "from {at} s on");
-            assert!(opinion.looked_at.contains("1 lost"));
+            let result = after(at * second);
+            assert_eq!(result.count, violations, "from {at} s on");
+            assert!(result.summary.contains("1 lost"));
         }
     }
 }

@@ -5,19 +5,19 @@
 
 use std::collections::BTreeMap;
 
-use super::Opinion;
+use super::CheckResult;
 
 /// One message of a feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Told {
+pub(crate) struct FeedMessage {
     /// Number of commands applied up to this message.
     pub(crate) revision: u64,
-    pub(crate) content: What,
+    pub(crate) content: FeedContent,
 }
 
 /// Content of a feed message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum What {
+pub(crate) enum FeedContent {
     /// The full state, which restarts the feed.
     Snapshot,
     /// The events of one command, as text without the position.
@@ -31,7 +31,7 @@ pub(crate) enum What {
 pub(crate) struct Feed {
     /// Node that was watched.
     pub(crate) node: u64,
-    pub(crate) messages: Vec<Told>,
+    pub(crate) messages: Vec<FeedMessage>,
 }
 
 /// The part of a feed from one snapshot to the next: a revision range and its changes.
@@ -42,17 +42,17 @@ struct Segment {
 }
 
 /// Checks each feed's order and compares the feeds with each other.
-pub(crate) fn judge(feeds: &[Feed]) -> Opinion {
-    let mut opinion = Opinion::new("feeds");
+pub(crate) fn check(feeds: &[Feed]) -> CheckResult {
+    let mut result = CheckResult::new("feeds");
     let mut all: BTreeMap<u64, (u64, String)> = BTreeMap::new();
     let mut segments: Vec<(u64, Segment)> = Vec::new();
     let mut count = 0;
     for feed in feeds {
-        for segment in split(feed, &mut opinion) {
+        for segment in split(feed, &mut result) {
             count += segment.changes.len();
             for (revision, change) in &segment.changes {
                 match all.get(revision) {
-                    Some((node, other)) if other != change => opinion.violated(format!(
+                    Some((node, other)) if other != change => result.violated(format!(
                         "revision {revision} differs between node {node} and node {}: {other} / {change}",
                         feed.node
                     )),
@@ -67,29 +67,32 @@ pub(crate) fn judge(feeds: &[Feed]) -> Opinion {
     }
     for (node, segment) in segments.iter().filter(|(_, one)| one.after < one.until) {
         let span = segment.after + 1..=segment.until;
-        for (revision, (teller, change)) in all.range(span) {
+        for (revision, (reporter, change)) in all.range(span) {
             if !segment.changes.contains_key(revision) {
-                opinion.violated(format!(
-                    "node {node}'s feed lacks revision {revision}, which node {teller} reports: {change}"
+                result.violated(format!(
+                    "node {node}'s feed lacks revision {revision}, which node {reporter} reports: {change}"
                 ));
             }
         }
     }
-    opinion.looked_at = format!(
+    result.summary = format!(
         "{count} changes in {} feeds, {} restarts",
         feeds.len(),
         segments.len().saturating_sub(feeds.len())
     );
-    opinion
+    result
 }
 
-fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Segment> {
+fn split(feed: &Feed, result: &mut CheckResult) -> Vec<Segment> {
     let mut segments: Vec<Segment> = Vec::new();
     for message in &feed.messages {
-        let Told { revision, content } = message;
-        let Some(last) = segments.last_mut().filter(|_| *content != What::Snapshot) else {
-            if *content != What::Snapshot {
-                opinion.violated(format!(
+        let FeedMessage { revision, content } = message;
+        let Some(last) = segments
+            .last_mut()
+            .filter(|_| *content != FeedContent::Snapshot)
+        else {
+            if *content != FeedContent::Snapshot {
+                result.violated(format!(
                     "node {}'s feed starts without a snapshot",
                     feed.node
                 ));
@@ -105,7 +108,7 @@ fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Segment> {
             continue;
         };
         let advances = match content {
-            What::Change(change) => {
+            FeedContent::Change(change) => {
                 let advances = *revision > last.until;
                 if advances {
                     last.changes.insert(*revision, change.clone());
@@ -115,7 +118,7 @@ fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Segment> {
             _ => *revision >= last.until,
         };
         if !advances {
-            opinion.violated(format!(
+            result.violated(format!(
                 "node {}'s feed reports revision {revision} after {}",
                 feed.node, last.until
             ));
@@ -129,21 +132,21 @@ fn split(feed: &Feed, opinion: &mut Opinion) -> Vec<Segment> {
 mod tests {
     use super::*;
 
-    fn change(revision: u64, content: &str) -> Told {
-        Told {
+    fn change(revision: u64, content: &str) -> FeedMessage {
+        FeedMessage {
             revision,
-            content: What::Change(content.to_owned()),
+            content: FeedContent::Change(content.to_owned()),
         }
     }
 
-    fn begin(revision: u64) -> Told {
-        Told {
+    fn begin(revision: u64) -> FeedMessage {
+        FeedMessage {
             revision,
-            content: What::Snapshot,
+            content: FeedContent::Snapshot,
         }
     }
 
-    fn check_feeds(feeds: &[&[Told]]) -> Opinion {
+    fn check_feeds(feeds: &[&[FeedMessage]]) -> CheckResult {
         let feeds: Vec<Feed> = (1..)
             .zip(feeds)
             .map(|(node, messages)| Feed {
@@ -151,14 +154,14 @@ mod tests {
                 messages: messages.to_vec(),
             })
             .collect();
-        judge(&feeds)
+        check(&feeds)
     }
 
     #[test]
     fn accepts_equal_feeds_that_start_at_different_revisions() {
-        let progress = Told {
+        let progress = FeedMessage {
             revision: 9,
-            content: What::Progress,
+            content: FeedContent::Progress,
         };
         let one = [
             begin(1),
@@ -175,10 +178,10 @@ mod tests {
     fn detects_a_missing_revision() {
         let one = [begin(1), change(2, "a"), change(3, "b"), change(4, "c")];
         let other = [begin(1), change(2, "a"), change(4, "c")];
-        let opinion = check_feeds(&[&one, &other]);
+        let result = check_feeds(&[&one, &other]);
         assert!(
-            opinion.violations[0].contains("lacks revision 3"),
-            "{opinion:?}"
+            result.violations[0].contains("lacks revision 3"),
+            "{result:?}"
         );
     }
 

@@ -1,10 +1,10 @@
 //! Checks that nodes release their resources after all participants have left.
 
-use super::Opinion;
+use super::CheckResult;
 
 /// Resource usage of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
-pub(crate) struct Holding {
+pub(crate) struct ResourceUsage {
     pub(crate) node: u64,
     /// Process ID. It reveals a restart, which also lowers the usage.
     pub(crate) process: u32,
@@ -27,9 +27,9 @@ const THREAD_GROWTH_MAX: u64 = 16;
 const MEMORY_GROWTH_MAX: u64 = 192 << 20;
 
 /// Compares each node's resource usage before and after the workload.
-pub(crate) fn judge(before: &[Holding], after: &[Holding]) -> Opinion {
-    let mut opinion = Opinion::new("leaks");
-    let mut greatest = Holding::default();
+pub(crate) fn check(before: &[ResourceUsage], after: &[ResourceUsage]) -> CheckResult {
+    let mut result = CheckResult::new("leaks");
+    let mut greatest = ResourceUsage::default();
     for now in after {
         for (what, count) in [
             ("participants", now.participants),
@@ -37,7 +37,7 @@ pub(crate) fn judge(before: &[Holding], after: &[Holding]) -> Opinion {
             ("relays", now.routes),
         ] {
             if count > 0 {
-                opinion.violated(format!("node {}: {count} {what} leaked", now.node));
+                result.violated(format!("node {}: {count} {what} leaked", now.node));
             }
         }
         let Some(then) = before.iter().find(|then| then.node == now.node) else {
@@ -51,10 +51,15 @@ pub(crate) fn judge(before: &[Holding], after: &[Holding]) -> Opinion {
                 DESCRIPTOR_GROWTH_MAX,
             ),
             ("threads", then.threads, now.threads, THREAD_GROWTH_MAX),
-            ("bytes of memory", then.memory, now.memory, MEMORY_GROWTH_MAX),
+            (
+                "bytes of memory",
+                then.memory,
+                now.memory,
+                MEMORY_GROWTH_MAX,
+            ),
         ] {
             if now_has > then + growth_max {
-                opinion.violated(format!(
+                result.violated(format!(
                     "node {}: {now_has} {what}, {then} before",
                     now.node
                 ));
@@ -63,16 +68,16 @@ pub(crate) fn judge(before: &[Holding], after: &[Holding]) -> Opinion {
         greatest.descriptors = greatest.descriptors.max(now.descriptors);
         greatest.memory = greatest.memory.max(now.memory);
     }
-    opinion.looked_at = format!(
+    result.summary = format!(
         "{} nodes, at most {} descriptors and {} MiB",
         after.len(),
         greatest.descriptors,
         greatest.memory >> 20
     );
     if after.is_empty() {
-        opinion.undecided.push("no node was queried".to_owned());
+        result.undecided.push("no node was queried".to_owned());
     }
-    opinion
+    result
 }
 
 #[cfg(test)]
@@ -81,38 +86,38 @@ mod tests {
 
     #[test]
     fn detects_leaked_participants_relays_descriptors_and_memory() {
-        let clean = Holding {
+        let clean = ResourceUsage {
             node: 1,
             descriptors: 30,
             threads: 10,
             memory: 50 << 20,
-            ..Holding::default()
+            ..ResourceUsage::default()
         };
         assert_eq!(
-            judge(std::slice::from_ref(&clean), std::slice::from_ref(&clean)).count,
+            check(std::slice::from_ref(&clean), std::slice::from_ref(&clean)).count,
             0
         );
         let left = [
-            Holding {
+            ResourceUsage {
                 participants: 1,
                 ..clean.clone()
             },
-            Holding {
+            ResourceUsage {
                 routes: 1,
                 ..clean.clone()
             },
-            Holding {
+            ResourceUsage {
                 descriptors: 30 + DESCRIPTOR_GROWTH_MAX + 1,
                 ..clean.clone()
             },
-            Holding {
+            ResourceUsage {
                 memory: 51 << 28,
                 ..clean.clone()
             },
         ];
         for one in left {
-            assert_eq!(judge(std::slice::from_ref(&clean), &[one]).count, 1);
+            assert_eq!(check(std::slice::from_ref(&clean), &[one]).count, 1);
         }
-        assert_eq!(judge(&[clean], &[]).undecided.len(), 1);
+        assert_eq!(check(&[clean], &[]).undecided.len(), 1);
     }
 }

@@ -1,6 +1,6 @@
 //! Checks the media probes' streams for gaps and packet integrity.
 
-use super::Opinion;
+use super::CheckResult;
 
 /// Maximum media gap beyond the longest overlapping fault, in nanoseconds. A client tries to resume
 /// for ten seconds and then rejoins.
@@ -16,7 +16,7 @@ pub(crate) struct Arrival {
     pub(crate) ssrc: u32,
     pub(crate) sequence: u16,
     /// Whether the payload matches its digest and belongs to this stream.
-    pub(crate) sound: bool,
+    pub(crate) intact: bool,
 }
 
 /// One stream from a sender to a receiver.
@@ -25,7 +25,7 @@ pub(crate) struct Stream {
     /// Label that names the sender and the receiver.
     pub(crate) name: String,
     /// Nanoseconds between two packets.
-    pub(crate) cadence: u64,
+    pub(crate) interval: u64,
     /// When each packet was sent, by number.
     pub(crate) sent: Vec<u64>,
     pub(crate) arrivals: Vec<Arrival>,
@@ -50,7 +50,7 @@ impl Stream {
             let silence = to.saturating_sub(since);
             longest = longest.max(silence.saturating_sub(self.paused(since, to)));
         }
-        longest.saturating_sub(self.cadence)
+        longest.saturating_sub(self.interval)
     }
 
     /// Returns the total time in `from..to` for which the sender was behind schedule.
@@ -63,15 +63,15 @@ impl Stream {
         edges
             .windows(2)
             .map(|pair| pair[1].saturating_sub(pair[0]))
-            .map(|between| between.saturating_sub(2 * self.cadence))
+            .map(|between| between.saturating_sub(2 * self.interval))
             .sum()
     }
 }
 
 /// Checks that every stream recovers in time. `faults` holds the start and recovery time of each
 /// fault.
-pub(crate) fn judge_silence(streams: &[Stream], faults: &[(u64, u64)]) -> Opinion {
-    let mut opinion = Opinion::new("media silence");
+pub(crate) fn check_silence(streams: &[Stream], faults: &[(u64, u64)]) -> CheckResult {
+    let mut result = CheckResult::new("media silence");
     let mut longest = 0;
     for stream in streams {
         let Some(last_sent) = stream.sent.last() else {
@@ -80,7 +80,7 @@ pub(crate) fn judge_silence(streams: &[Stream], faults: &[(u64, u64)]) -> Opinio
         // Time before the first packet is no gap, because the receiver has not subscribed yet.
         let mut times: Vec<u64> = stream.arrivals.iter().map(|one| one.at).collect();
         if times.is_empty() {
-            opinion.violated(format!("{}: no packet arrived", stream.name));
+            result.violated(format!("{}: no packet arrived", stream.name));
         }
         times.push(*last_sent);
         for pair in times.windows(2) {
@@ -95,7 +95,7 @@ pub(crate) fn judge_silence(streams: &[Stream], faults: &[(u64, u64)]) -> Opinio
             let bound = SILENT_MAX + fault.unwrap_or(0);
             if silence > bound {
                 let seconds = |ns: u64| ns as f64 / 1e9;
-                opinion.violated(format!(
+                result.violated(format!(
                     "{}: silent for {:.1} s from {:.1} s on, the bound is {:.1} s",
                     stream.name,
                     seconds(silence),
@@ -105,23 +105,23 @@ pub(crate) fn judge_silence(streams: &[Stream], faults: &[(u64, u64)]) -> Opinio
             }
         }
     }
-    opinion.looked_at = format!(
+    result.summary = format!(
         "{} streams; the longest silence is {:.1} s",
         streams.len(),
         longest as f64 / 1e9
     );
-    opinion
+    result
 }
 
 /// Checks packet integrity on all streams. [`check_silence`] checks the gaps.
-pub(crate) fn judge(streams: &[Stream]) -> Opinion {
-    let mut opinion = Opinion::new("media integrity");
+pub(crate) fn check(streams: &[Stream]) -> CheckResult {
+    let mut result = CheckResult::new("media integrity");
     let packets: usize = streams.iter().map(|stream| stream.arrivals.len()).sum();
-    opinion.looked_at = format!("{packets} packets on {} streams", streams.len());
+    result.summary = format!("{packets} packets on {} streams", streams.len());
     for stream in streams {
-        let corrupt = stream.arrivals.iter().filter(|one| !one.sound).count();
+        let corrupt = stream.arrivals.iter().filter(|one| !one.intact).count();
         if corrupt > 0 {
-            opinion.violated(format!(
+            result.violated(format!(
                 "{}: {corrupt} packets are corrupt or misrouted",
                 stream.name
             ));
@@ -130,18 +130,18 @@ pub(crate) fn judge(streams: &[Stream]) -> Opinion {
         let twice = stream
             .arrivals
             .iter()
-            .filter(|one| one.sound && !seen.insert(one.number))
+            .filter(|one| one.intact && !seen.insert(one.number))
             .count();
         if twice > 0 {
-            opinion.violated(format!("{}: {twice} packets were duplicated", stream.name));
+            result.violated(format!("{}: {twice} packets were duplicated", stream.name));
         }
         let early = stream
             .arrivals
             .iter()
-            .filter(|one| one.sound && one.at < one.sent)
+            .filter(|one| one.intact && one.at < one.sent)
             .count();
         if early > 0 {
-            opinion.violated(format!(
+            result.violated(format!(
                 "{}: {early} packets arrived before they were sent",
                 stream.name
             ));
@@ -151,7 +151,7 @@ pub(crate) fn judge(streams: &[Stream]) -> Opinion {
         let reused = stream
             .arrivals
             .iter()
-            .filter(|one| one.sound)
+            .filter(|one| one.intact)
             .filter(|one| {
                 // Sequence numbers wrap after 65,536 packets, so compare only within 10 s buckets.
                 let key = (one.ssrc, one.sequence, one.at / 10_000_000_000);
@@ -161,13 +161,13 @@ pub(crate) fn judge(streams: &[Stream]) -> Opinion {
             })
             .count();
         if reused > 0 {
-            opinion.violated(format!(
+            result.violated(format!(
                 "{}: {reused} packets reuse a sequence number of their SSRC",
                 stream.name
             ));
         }
     }
-    opinion
+    result
 }
 
 #[cfg(test)]
@@ -186,11 +186,11 @@ mod tests {
                 at: number * 5 * MS + MS,
                 ssrc: 1,
                 sequence: number as u16,
-                sound: true,
+                intact: true,
             });
         Stream {
             name: "a to b".to_owned(),
-            cadence: 5 * MS,
+            interval: 5 * MS,
             sent: (0..count).map(|number| number * 5 * MS).collect(),
             arrivals: arrivals.collect(),
         }
@@ -228,7 +228,7 @@ mod tests {
     fn detects_a_media_gap_over_the_limit() {
         const S: u64 = 1000 * MS;
         let violations =
-            |lost, faults: &[(u64, u64)]| judge_silence(&[stream(8000, lost)], faults).count;
+            |lost, faults: &[(u64, u64)]| check_silence(&[stream(8000, lost)], faults).count;
         // A 16 s gap in the middle of the stream, and one at its end.
         assert_eq!(violations(1000..4200, &[]), 1);
         assert_eq!(violations(4800..8000, &[]), 1);
@@ -241,18 +241,18 @@ mod tests {
 
     #[test]
     fn detects_corrupt_duplicate_and_early_packets_and_reused_sequence_numbers() {
-        assert_eq!(judge(&[stream(100, 0..0)]).count, 0);
+        assert_eq!(check(&[stream(100, 0..0)]).count, 0);
         let mut corrupt = stream(100, 0..0);
-        corrupt.arrivals[7].sound = false;
-        assert_eq!(judge(&[corrupt]).count, 1);
+        corrupt.arrivals[7].intact = false;
+        assert_eq!(check(&[corrupt]).count, 1);
         let mut duplicated = stream(100, 0..0);
         duplicated.arrivals.push(duplicated.arrivals[3]);
-        assert_eq!(judge(&[duplicated]).count, 1);
+        assert_eq!(check(&[duplicated]).count, 1);
         let mut reused = stream(100, 0..0);
         reused.arrivals[50].sequence = 49;
-        assert_eq!(judge(&[reused]).count, 1);
+        assert_eq!(check(&[reused]).count, 1);
         let mut early = stream(100, 0..0);
         early.arrivals[50].sent += 10 * MS;
-        assert_eq!(judge(&[early]).count, 1);
+        assert_eq!(check(&[early]).count, 1);
     }
 }

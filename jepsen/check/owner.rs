@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use super::Opinion;
+use super::CheckResult;
 
 /// A participant's home and epoch, as reported by one change feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Served {
+pub(crate) struct HomeAssignment {
     /// The node whose feed reported the assignment.
-    pub(crate) teller: u64,
+    pub(crate) reporter: u64,
     /// The participant's sid.
     pub(crate) sid: String,
     pub(crate) epoch: u64,
@@ -17,41 +17,41 @@ pub(crate) struct Served {
 }
 
 /// Checks all home assignments of a run. Each feed's assignments must be in feed order.
-pub(crate) fn judge(served: &[Served]) -> Opinion {
-    let mut opinion = Opinion::new("ownership");
-    let mut homes: BTreeMap<(&str, u64), &Served> = BTreeMap::new();
+pub(crate) fn check(served: &[HomeAssignment]) -> CheckResult {
+    let mut result = CheckResult::new("ownership");
+    let mut homes: BTreeMap<(&str, u64), &HomeAssignment> = BTreeMap::new();
     let mut newest: BTreeMap<(u64, &str), u64> = BTreeMap::new();
     let mut moves = 0;
     for one in served {
         let key = (one.sid.as_str(), one.epoch);
         let known = homes.entry(key).or_insert(one);
         if known.home != one.home {
-            opinion.violated(format!(
+            result.violated(format!(
                 "{} belongs to node {} and to node {} in epoch {} (reported by nodes {} and {})",
-                one.sid, known.home, one.home, one.epoch, known.teller, one.teller
+                one.sid, known.home, one.home, one.epoch, known.reporter, one.reporter
             ));
         }
-        let last = newest.entry((one.teller, &one.sid)).or_insert(one.epoch);
+        let last = newest.entry((one.reporter, &one.sid)).or_insert(one.epoch);
         if one.epoch < *last {
-            opinion.violated(format!(
+            result.violated(format!(
                 "{}'s epoch goes from {last} back to {} in node {}'s feed",
-                one.sid, one.epoch, one.teller
+                one.sid, one.epoch, one.reporter
             ));
         }
         moves += usize::from(one.epoch > *last);
         *last = one.epoch.max(*last);
     }
-    opinion.looked_at = format!("{} home assignments, {moves} moves", served.len());
-    opinion
+    result.summary = format!("{} home assignments, {moves} moves", served.len());
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn served(teller: u64, epoch: u64, home: u64) -> Served {
-        Served {
-            teller,
+    fn served(reporter: u64, epoch: u64, home: u64) -> HomeAssignment {
+        HomeAssignment {
+            reporter,
             sid: "PA_a".to_owned(),
             epoch,
             home,
@@ -66,17 +66,17 @@ mod tests {
             served(2, 1, 1),
             served(2, 2, 2),
         ];
-        assert_eq!(judge(&assignments).count, 0);
+        assert_eq!(check(&assignments).count, 0);
     }
 
     #[test]
     fn detects_two_homes_in_one_epoch() {
-        let opinion = judge(&[served(1, 1, 1), served(2, 1, 3)]);
-        assert!(opinion.violations[0].contains("node 1 and to node 3"));
+        let result = check(&[served(1, 1, 1), served(2, 1, 3)]);
+        assert!(result.violations[0].contains("node 1 and to node 3"));
     }
 
     #[test]
     fn detects_a_decreasing_epoch() {
-        assert_eq!(judge(&[served(1, 2, 2), served(1, 1, 1)]).count, 1);
+        assert_eq!(check(&[served(1, 2, 2), served(1, 1, 1)]).count, 1);
     }
 }

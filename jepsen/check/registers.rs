@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Opinion;
+use super::CheckResult;
 use super::versioned::{self, Access, Versions};
 use super::wgl::{self, Verdict};
 use crate::history::{Kind, Operation, spans};
@@ -52,12 +52,12 @@ pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>
 }
 
 /// Checks all keys by version, and about `searched` keys by search.
-pub(crate) fn judge(operations: &[Operation], searched: usize) -> [Opinion; 2] {
+pub(crate) fn check(operations: &[Operation], searched: usize) -> [CheckResult; 2] {
     let keys = accesses(operations);
-    let mut by_version = Opinion::new("registers by version");
-    let mut by_search = Opinion::new("registers by search");
+    let mut by_version = CheckResult::new("registers by version");
+    let mut by_search = CheckResult::new("registers by search");
     let total: usize = keys.values().map(Vec::len).sum();
-    by_version.looked_at = format!("{total} operations on {} keys", keys.len());
+    by_version.summary = format!("{total} operations on {} keys", keys.len());
     let step = keys.len().div_ceil(searched.max(1)).max(1);
     let (mut tried, mut tried_operations) = (0, 0);
     for (number, (key, accesses)) in keys.iter().enumerate() {
@@ -82,7 +82,7 @@ pub(crate) fn judge(operations: &[Operation], searched: usize) -> [Opinion; 2] {
                 .push(format!("{key}: the search reached its step limit")),
         }
     }
-    by_search.looked_at = format!("{tried_operations} operations on {tried} keys");
+    by_search.summary = format!("{tried_operations} operations on {tried} keys");
     [by_version, by_search]
 }
 
@@ -116,11 +116,11 @@ mod tests {
             ("1", "read", "", Kind::Invoke, None),
             ("1", "read", "b", Kind::Ok, Some(2)),
         ];
-        assert!(judge(&history(&sound), 10).iter().all(|one| one.count == 0));
+        assert!(check(&history(&sound), 10).iter().all(|one| one.count == 0));
         let mut stale = sound;
         stale[5] = ("1", "read", "a", Kind::Ok, Some(1));
-        for opinion in judge(&history(&stale), 10) {
-            assert!(opinion.count > 0, "{}", opinion.judge);
+        for result in check(&history(&stale), 10) {
+            assert!(result.count > 0, "{}", result.checker);
         }
     }
 
@@ -132,8 +132,8 @@ mod tests {
             ("1", "read", "", Kind::Invoke, None),
             ("1", "read", ABSENT, Kind::Ok, Some(0)),
         ];
-        for opinion in judge(&history(&gone), 10) {
-            assert!(opinion.count > 0, "{}", opinion.judge);
+        for result in check(&history(&gone), 10) {
+            assert!(result.count > 0, "{}", result.checker);
         }
     }
 
@@ -147,11 +147,11 @@ mod tests {
             ("2", "read", "", Kind::Invoke, None),
             ("2", "read", "b", Kind::Ok, Some(2)),
         ];
-        assert!(judge(&history(&lines), 10).iter().all(|one| one.count == 0));
+        assert!(check(&history(&lines), 10).iter().all(|one| one.count == 0));
         let mut failed = lines;
         failed[3] = ("1", "write", "b", Kind::Fail, None);
-        for opinion in judge(&history(&failed), 10) {
-            assert!(opinion.count > 0, "{}", opinion.judge);
+        for result in check(&history(&failed), 10) {
+            assert!(result.count > 0, "{}", result.checker);
         }
     }
 }

@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 
-use super::{Opinion, seconds};
+use super::{CheckResult, seconds};
 use crate::history::{Kind, Operation, spans};
 
 /// Maximum time for which messages are still forwarded after an acknowledged removal, in
@@ -17,7 +17,7 @@ pub(crate) const FORWARDED_MAX: u64 = 2_000_000_000;
 
 /// The last message of a removed participant that was delivered.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct LastHeard {
+pub(crate) struct LastDelivered {
     pub(crate) identity: String,
     /// Send time, in nanoseconds of the history's clock.
     pub(crate) sent_at: u64,
@@ -40,8 +40,12 @@ fn cut_between(cuts: &[(u64, u64)], from: u64, to: u64) -> u64 {
 
 /// Checks that `enter` fails after `revoke`, that `publish` fails after `forbid`, and that
 /// forwarding stops. `cuts` holds the start and recovery time of each partition.
-pub(crate) fn judge(operations: &[Operation], forwarded: &[LastHeard], cuts: &[(u64, u64)]) -> Opinion {
-    let mut opinion = Opinion::new("revocation");
+pub(crate) fn check(
+    operations: &[Operation],
+    forwarded: &[LastDelivered],
+    cuts: &[(u64, u64)],
+) -> CheckResult {
+    let mut result = CheckResult::new("revocation");
     let spans = spans(operations);
     let mut revoked: HashMap<&str, u64> = HashMap::new();
     let mut forbidden: HashMap<&str, u64> = HashMap::new();
@@ -69,7 +73,7 @@ pub(crate) fn judge(operations: &[Operation], forwarded: &[LastHeard], cuts: &[(
         }
         tries += 1;
         if span.kind() == Kind::Ok {
-            opinion.violated(format!(
+            result.violated(format!(
                 "{} {} was allowed at node {} at {}, {} after the revocation",
                 span.invoke.f,
                 span.invoke.key,
@@ -86,7 +90,7 @@ pub(crate) fn judge(operations: &[Operation], forwarded: &[LastHeard], cuts: &[(
         let after = last.sent_at.saturating_sub(*acknowledged);
         let cut = cut_between(cuts, *acknowledged, last.sent_at);
         if after - cut > FORWARDED_MAX {
-            opinion.violated(format!(
+            result.violated(format!(
                 "a message that {} sent {} after its removal was forwarded; partitions cover {} of that time",
                 last.identity,
                 seconds(after),
@@ -94,13 +98,13 @@ pub(crate) fn judge(operations: &[Operation], forwarded: &[LastHeard], cuts: &[(
             ));
         }
     }
-    opinion.looked_at = format!(
+    result.summary = format!(
         "{} removals, {} revoked permissions, {tries} later attempts, {} last messages",
         revoked.len(),
         forbidden.len(),
         forwarded.len()
     );
-    opinion
+    result
 }
 
 #[cfg(test)]
@@ -131,10 +135,10 @@ mod tests {
             ("enter", Kind::Invoke),
             ("enter", Kind::Ok),
         ];
-        assert_eq!(judge(&history(&lines), &[], &[]).count, 1);
+        assert_eq!(check(&history(&lines), &[], &[]).count, 1);
         let mut refused = lines;
         refused[3].1 = Kind::Fail;
-        assert_eq!(judge(&history(&refused), &[], &[]).count, 0);
+        assert_eq!(check(&history(&refused), &[], &[]).count, 0);
     }
 
     #[test]
@@ -145,14 +149,14 @@ mod tests {
             ("revoke", Kind::Ok),
             ("enter", Kind::Ok),
         ];
-        assert_eq!(judge(&history(&race), &[], &[]).count, 0);
+        assert_eq!(check(&history(&race), &[], &[]).count, 0);
         let unknown = [
             ("revoke", Kind::Invoke),
             ("revoke", Kind::Info),
             ("enter", Kind::Invoke),
             ("enter", Kind::Ok),
         ];
-        assert_eq!(judge(&history(&unknown), &[], &[]).count, 0);
+        assert_eq!(check(&history(&unknown), &[], &[]).count, 0);
     }
 
     #[test]
@@ -163,19 +167,22 @@ mod tests {
             ("publish", Kind::Invoke),
             ("publish", Kind::Ok),
         ];
-        assert_eq!(judge(&history(&lines), &[], &[]).count, 1);
+        assert_eq!(check(&history(&lines), &[], &[]).count, 1);
     }
 
     #[test]
     fn detects_a_message_forwarded_too_long_after_removal() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
-        let forwarded = |after| LastHeard {
+        let forwarded = |after| LastDelivered {
             identity: "mallory".to_owned(),
             sent_at: operations[1].time + after,
         };
-        assert_eq!(judge(&operations, &[forwarded(FORWARDED_MAX)], &[]).count, 0);
         assert_eq!(
-            judge(&operations, &[forwarded(FORWARDED_MAX + 1)], &[]).count,
+            check(&operations, &[forwarded(FORWARDED_MAX)], &[]).count,
+            0
+        );
+        assert_eq!(
+            check(&operations, &[forwarded(FORWARDED_MAX + 1)], &[]).count,
             1
         );
     }
@@ -184,7 +191,7 @@ mod tests {
     fn forwarding_limit_excludes_partitioned_time() {
         let operations = history(&[("revoke", Kind::Invoke), ("revoke", Kind::Ok)]);
         let acknowledged = operations[1].time;
-        let forwarded = |after| LastHeard {
+        let forwarded = |after| LastDelivered {
             identity: "mallory".to_owned(),
             sent_at: acknowledged + after,
         };
@@ -199,11 +206,11 @@ mod tests {
             4 * second
         );
         let bound = FORWARDED_MAX + 4 * second;
-        assert_eq!(judge(&operations, &[forwarded(bound)], &cuts).count, 0);
-        assert_eq!(judge(&operations, &[forwarded(bound + 1)], &cuts).count, 1);
+        assert_eq!(check(&operations, &[forwarded(bound)], &cuts).count, 0);
+        assert_eq!(check(&operations, &[forwarded(bound + 1)], &cuts).count, 1);
         // Partitions before the removal or after the message do not extend the limit.
         let others = [(0, acknowledged), (acknowledged + 9 * second, u64::MAX)];
         let late = forwarded(FORWARDED_MAX + 1);
-        assert_eq!(judge(&operations, &[late], &others).count, 1);
+        assert_eq!(check(&operations, &[late], &others).count, 1);
     }
 }

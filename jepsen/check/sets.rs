@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Opinion;
+use super::CheckResult;
 use crate::history::{Kind, Operation, spans};
 
 /// The final read of the room at one node.
@@ -18,12 +18,12 @@ pub(crate) struct Scan {
 
 /// Compares the `join`, `announce` and `leave` operations with each node's final read. `stayed`
 /// holds the identities that were connected until the end.
-pub(crate) fn judge(
+pub(crate) fn check(
     operations: &[Operation],
     stayed: &BTreeSet<String>,
     scans: &[Scan],
-) -> Opinion {
-    let mut opinion = Opinion::new("membership");
+) -> CheckResult {
+    let mut result = CheckResult::new("membership");
     let (mut invoked, mut joined, mut left, mut published) = Default::default();
     type Set<'a> = BTreeSet<&'a str>;
     let sets: [&mut Set<'_>; 4] = [&mut invoked, &mut joined, &mut left, &mut published];
@@ -52,28 +52,28 @@ pub(crate) fn judge(
         for identity in stayed {
             let identity = identity.as_str();
             if joined.contains(identity) && !scan.present.contains(identity) {
-                opinion.violated(format!(
+                result.violated(format!(
                     "{identity} joined and did not leave, but node {node} does not list it"
                 ));
             }
             if published.contains(identity) && !scan.publishing.contains(identity) {
-                opinion.violated(format!(
+                result.violated(format!(
                     "{identity} publishes, but node {node} does not list it"
                 ));
             }
         }
         for identity in &scan.present {
             if left.contains(identity.as_str()) {
-                opinion.violated(format!("{identity} left, but node {node} lists it"));
+                result.violated(format!("{identity} left, but node {node} lists it"));
             }
             if !invoked.contains(identity.as_str()) {
-                opinion.violated(format!(
+                result.violated(format!(
                     "{identity} is listed by node {node}, but never joined"
                 ));
             }
         }
     }
-    opinion.looked_at = format!(
+    result.summary = format!(
         "{} joins, {} leaves, {} stayed, {} scans",
         joined.len(),
         left.len(),
@@ -81,9 +81,9 @@ pub(crate) fn judge(
         scans.len()
     );
     if scans.is_empty() {
-        opinion.undecided.push("no node was queried".to_owned());
+        result.undecided.push("no node was queried".to_owned());
     }
-    opinion
+    result
 }
 
 #[cfg(test)]
@@ -127,7 +127,8 @@ mod tests {
             ("leave", "b", Kind::Ok),
             ("join", "c", Kind::Info),
         ]);
-        let violations = |present: &[&str]| judge(&operations, &stayed(&["a"]), &[scan(present)]).count;
+        let violations =
+            |present: &[&str]| check(&operations, &stayed(&["a"]), &[scan(present)]).count;
         assert_eq!(violations(&["a"]), 0);
         assert_eq!(violations(&["a", "c"]), 0);
         assert_eq!(violations(&[]), 1);
@@ -139,9 +140,9 @@ mod tests {
     fn detects_a_lost_track() {
         let operations = history(&[("join", "a", Kind::Ok), ("announce", "a", Kind::Ok)]);
         assert_eq!(
-            judge(&operations, &stayed(&["a"]), &[scan(&["a"])]).count,
+            check(&operations, &stayed(&["a"]), &[scan(&["a"])]).count,
             1
         );
-        assert_eq!(judge(&operations, &stayed(&[]), &[]).undecided.len(), 1);
+        assert_eq!(check(&operations, &stayed(&[]), &[]).undecided.len(), 1);
     }
 }

@@ -56,7 +56,11 @@ impl List {
         let count = events.len();
         for (number, (_, is_call, operation)) in (1..).zip(events) {
             let position = &mut positions[operation];
-            *if is_call { &mut position.0 } else { &mut position.1 } = number;
+            *if is_call {
+                &mut position.0
+            } else {
+                &mut position.1
+            } = number;
             entries.push(Entry {
                 operation,
                 is_call,

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
 use crate::clock::{Ms, now_ms};
-use crate::lab::{AHEAD, Names};
+use crate::lab::{Names, PRIORITY_BOOST};
 
 /// Which SDK a client is built on.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, ValueEnum)]
@@ -65,7 +65,7 @@ impl Media {
     pub(crate) const ALL: [Self; 2] = [Self::Audio, Self::Video];
 
     /// Returns the interval between progress timestamps of an undisturbed stream.
-    pub(crate) fn cadence_ms(self) -> Ms {
+    pub(crate) fn interval_ms(self) -> Ms {
         match self {
             Self::Audio => 20.0,
             Self::Video => 100.0,
@@ -117,7 +117,7 @@ pub(crate) struct Numbered {
 
 /// An agent's observations since the last [`Agent::discard_before`].
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct Observations {
     pub(crate) events: Vec<Event>,
     /// Times at which each stream made progress, by media kind and publisher.
     pub(crate) stamps: BTreeMap<(Media, String), Vec<Ms>>,
@@ -133,7 +133,7 @@ pub(crate) struct Agent {
     pub(crate) index: usize,
     pub(crate) kind: Kind,
     pub(crate) identity: String,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<Observations>>,
     stdin: ChildStdin,
     child: Child,
 }
@@ -161,7 +161,7 @@ impl Agent {
         // Reset clients to niceness 0. Chromium sets a page's main thread to 0, and higher-priority
         // threads would starve it.
         let mut child = Command::new("nice")
-            .args(["-n", &AHEAD.to_string()])
+            .args(["-n", &PRIORITY_BOOST.to_string()])
             .args(["ip", "netns", "exec", &names.client(index)])
             .args(wrapper.into_iter().flatten())
             .arg(program)
@@ -174,14 +174,14 @@ impl Agent {
             .context("cannot start the client: run `make setup`")?;
         let stdin = child.stdin.take().context("a piped stdin")?;
         let stdout = child.stdout.take().context("a piped stdout")?;
-        let seen: Arc<Mutex<Seen>> = Arc::default();
+        let seen: Arc<Mutex<Observations>> = Arc::default();
         let into = seen.clone();
         tokio::spawn(async move {
             let mut lines = BufReader::new(stdout).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 // Skip the SDKs' own output.
                 if let Ok(line) = serde_json::from_str(&line) {
-                    into.lock().expect("no holder panics").record(line);
+                    into.lock().expect("lock is not poisoned").record(line);
                 }
             }
         });
@@ -213,7 +213,11 @@ impl Agent {
         )
         .await?;
         let event = self
-            .wait_for(requested, Duration::from_secs(40), &["joined", "join_failed"])
+            .wait_for(
+                requested,
+                Duration::from_secs(40),
+                &["joined", "join_failed"],
+            )
             .await?;
         if event.name == "join_failed" {
             bail!("{} did not join: {:?}", self.identity, event.text);
@@ -268,17 +272,20 @@ impl Agent {
     }
 
     /// Runs a closure on the agent's observations.
-    pub(crate) fn with<T>(&self, inspect: impl FnOnce(&Seen) -> T) -> T {
-        inspect(&self.seen.lock().expect("no holder panics"))
+    pub(crate) fn with<T>(&self, inspect: impl FnOnce(&Observations) -> T) -> T {
+        inspect(&self.seen.lock().expect("lock is not poisoned"))
     }
 
     /// Discards observations older than `at`.
-    pub(crate) fn forget(&self, at: Ms) {
-        self.seen.lock().expect("no holder panics").forget(at);
+    pub(crate) fn discard_before(&self, at: Ms) {
+        self.seen
+            .lock()
+            .expect("lock is not poisoned")
+            .discard_before(at);
     }
 }
 
-impl Seen {
+impl Observations {
     fn record(&mut self, line: Line) {
         let zip = |n: Vec<u64>, at: Vec<Ms>| {
             n.into_iter()
@@ -300,7 +307,7 @@ impl Seen {
         }
     }
 
-    fn forget(&mut self, at: Ms) {
+    fn discard_before(&mut self, at: Ms) {
         self.events.retain(|event| event.at >= at);
         for stamps in self.stamps.values_mut() {
             stamps.retain(|stamp| *stamp >= at);
@@ -327,7 +334,7 @@ mod tests {
 
     #[test]
     fn agent_output_is_recorded_and_pruned_by_time() -> Result<()> {
-        let mut seen = Seen::default();
+        let mut seen = Observations::default();
         for line in [
             r#"{"kind":"event","at":5,"name":"reconnected","who":null,"sid":"PA_x"}"#,
             r#"{"kind":"stamps","media":"audio","sender":"b","at":[10.5,30]}"#,
@@ -340,7 +347,7 @@ mod tests {
         assert_eq!(seen.last(Media::Video, "b"), None);
         assert_eq!(seen.events[0].sid.as_deref(), Some("PA_x"));
         assert_eq!((seen.sent[0].number, &seen.unsent[..]), (7, &[8][..]));
-        seen.forget(30.0);
+        seen.discard_before(30.0);
         assert!(seen.events.is_empty());
         assert_eq!(seen.stamps[&(Media::Audio, "b".to_owned())], [30.0]);
         assert_eq!(seen.received["b"].len(), 1);

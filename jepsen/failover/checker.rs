@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::agents::{Event, Kind, Media, Seen};
+use super::agents::{Event, Kind, Media, Observations};
+use crate::balancer::{ConnectAttempt, RequestKind};
 use crate::clock::Ms;
-use crate::front::{Ask, Knock};
 
 /// A client's identity, its home at the time of the fault, and its observations.
 pub(crate) struct Client {
@@ -17,12 +17,12 @@ pub(crate) struct Client {
     pub(crate) home: u64,
     /// Publishers that the client subscribes to, or `None` for all.
     pub(crate) hears: Option<Vec<String>>,
-    pub(crate) seen: Seen,
+    pub(crate) seen: Observations,
 }
 
 /// The nodes or link that a fault affects.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Touched {
+pub(crate) enum FaultScope {
     /// No fault: the baseline.
     None,
     /// A node with its clients.
@@ -35,7 +35,7 @@ pub(crate) enum Touched {
     All,
 }
 
-impl Touched {
+impl FaultScope {
     fn hits(self, node: u64) -> bool {
         match self {
             Self::Node(hit) => node == hit,
@@ -62,13 +62,15 @@ pub(crate) enum Path {
 }
 
 impl Path {
-    fn of(touched: Touched, from: u64, to: u64) -> Self {
-        match touched {
-            _ if touched.hits(from) && touched.hits(to) => Self::WithinHit,
-            _ if touched.hits(from) => Self::HitToOthers,
-            _ if touched.hits(to) => Self::OthersToHit,
-            Touched::All => Self::WithinHit,
-            Touched::Link(a, b) if (from, to) == (a, b) || (from, to) == (b, a) => Self::AcrossLink,
+    fn of(scope: FaultScope, from: u64, to: u64) -> Self {
+        match scope {
+            _ if scope.hits(from) && scope.hits(to) => Self::WithinHit,
+            _ if scope.hits(from) => Self::HitToOthers,
+            _ if scope.hits(to) => Self::OthersToHit,
+            FaultScope::All => Self::WithinHit,
+            FaultScope::Link(a, b) if (from, to) == (a, b) || (from, to) == (b, a) => {
+                Self::AcrossLink
+            }
             _ => Self::Untouched,
         }
     }
@@ -96,7 +98,7 @@ pub(crate) struct Gap {
 pub(crate) struct Counts {
     pub(crate) participants_lost: usize,
     pub(crate) tracks_lost: usize,
-    pub(crate) streams_held_up: usize,
+    pub(crate) streams_stalled: usize,
     pub(crate) joined_events: usize,
     pub(crate) left_events: usize,
     pub(crate) unpublished_events: usize,
@@ -112,7 +114,7 @@ impl Counts {
         [
             ("participants lost", self.participants_lost),
             ("tracks lost", self.tracks_lost),
-            ("streams stalled", self.streams_held_up),
+            ("streams stalled", self.streams_stalled),
             ("joined events", self.joined_events),
             ("left events", self.left_events),
             ("unpublished events", self.unpublished_events),
@@ -127,7 +129,7 @@ impl Counts {
     pub(crate) fn add(&mut self, other: &Self) {
         self.participants_lost += other.participants_lost;
         self.tracks_lost += other.tracks_lost;
-        self.streams_held_up += other.streams_held_up;
+        self.streams_stalled += other.streams_stalled;
         self.joined_events += other.joined_events;
         self.left_events += other.left_events;
         self.unpublished_events += other.unpublished_events;
@@ -151,13 +153,13 @@ impl Counts {
 
 /// The measurement window of one fault, with data from the load balancer and the cluster.
 pub(crate) struct Window {
-    pub(crate) touched: Touched,
+    pub(crate) scope: FaultScope,
     /// Injection time of the fault.
     pub(crate) fault: Ms,
     /// When observation ended.
     pub(crate) end: Ms,
     /// Connections that clients opened.
-    pub(crate) knocks: Vec<Knock>,
+    pub(crate) attempts: Vec<ConnectAttempt>,
     /// Identities that the cluster lists at the end.
     pub(crate) listed: Vec<String>,
 }
@@ -168,8 +170,8 @@ pub(crate) struct Reconnection {
     pub(crate) kind: Kind,
     pub(crate) identity: String,
     /// Time from the fault to the client's first new signal connection.
-    pub(crate) knocked_ms: Option<Ms>,
-    pub(crate) knocked_at: Option<u64>,
+    pub(crate) first_attempt_ms: Option<Ms>,
+    pub(crate) first_attempt_node: Option<u64>,
     /// Number of resume attempts.
     pub(crate) resumes: usize,
     pub(crate) joins: usize,
@@ -179,9 +181,9 @@ pub(crate) struct Reconnection {
 
 /// The checker's result for one window.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Judgement {
+pub(crate) struct Analysis {
     pub(crate) gaps: Vec<Gap>,
-    pub(crate) returns: Vec<Reconnection>,
+    pub(crate) reconnections: Vec<Reconnection>,
     pub(crate) counts: Counts,
     /// SDK events by client identity, with times in milliseconds after the fault.
     pub(crate) events: Vec<(String, Event)>,
@@ -206,7 +208,7 @@ const STALLED_AFTER: Ms = 3000.0;
 const IN_FLIGHT_MARGIN: Ms = 1500.0;
 
 /// Analyzes the clients' observations in one window.
-pub(crate) fn judge(window: &Window, clients: &[Client]) -> Judgement {
+pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
     let mut gaps = Vec::new();
     let mut lost = Vec::new();
     let mut counts = Counts::default();
@@ -218,7 +220,7 @@ pub(crate) fn judge(window: &Window, clients: &[Client]) -> Judgement {
                 let gap = gap_of(window, from, to, media);
                 counts.tracks_lost += usize::from(gap.open);
                 let is_stalled = gap.path == Path::AcrossLink && gap.ms >= STALLED_AFTER;
-                counts.streams_held_up += usize::from(is_stalled);
+                counts.streams_stalled += usize::from(is_stalled);
                 gaps.push(gap);
             }
             count_messages(window, from, to, &mut counts, &mut lost);
@@ -228,13 +230,13 @@ pub(crate) fn judge(window: &Window, clients: &[Client]) -> Judgement {
         counts.participants_lost += usize::from(!listed);
     }
     counts.full_reconnects = window
-        .knocks
+        .attempts
         .iter()
-        .filter(|knock| knock.ask == Ask::Join && knock.at >= window.fault)
+        .filter(|attempt| attempt.request == RequestKind::Join && attempt.at >= window.fault)
         .count();
-    Judgement {
+    Analysis {
         gaps,
-        returns: returns(window, clients),
+        reconnections: reconnections(window, clients),
         counts,
         events: events(window, clients),
         lost,
@@ -267,13 +269,13 @@ fn gap_of(window: &Window, from: &Client, to: &Client, media: Media) -> Gap {
     let Silence { begins, ms, open } = longest_silence(stamps, window.fault, window.end);
     Gap {
         media,
-        path: Path::of(window.touched, from.home, to.home),
+        path: Path::of(window.scope, from.home, to.home),
         publisher: from.kind,
         receiver: to.kind,
         from: from.identity.clone(),
         to: to.identity.clone(),
         begins_ms: begins - window.fault,
-        ms: (ms - media.cadence_ms()).max(0.0),
+        ms: (ms - media.interval_ms()).max(0.0),
         open,
     }
 }
@@ -350,7 +352,8 @@ fn count_messages(
         *times.entry(message.number).or_default() += 1;
     }
     for message in &from.seen.sent {
-        if message.at < window.fault - IN_FLIGHT_MARGIN || message.at > window.end - IN_FLIGHT_MARGIN
+        if message.at < window.fault - IN_FLIGHT_MARGIN
+            || message.at > window.end - IN_FLIGHT_MARGIN
         {
             continue;
         }
@@ -371,7 +374,7 @@ fn count_messages(
 }
 
 /// Measures the reconnection of the target node's clients and of any other client that reconnected.
-fn returns(window: &Window, clients: &[Client]) -> Vec<Reconnection> {
+fn reconnections(window: &Window, clients: &[Client]) -> Vec<Reconnection> {
     clients
         .iter()
         .filter_map(|client| {
@@ -384,26 +387,28 @@ fn returns(window: &Window, clients: &[Client]) -> Vec<Reconnection> {
                     .find(|event| event.name == name)
                     .map(|event| event.at - window.fault)
             };
-            let hit = window.touched.hits(client.home);
+            let hit = window.scope.hits(client.home);
             let disturbed =
                 after("reconnecting").is_some() || after("signal_reconnecting").is_some();
-            let knocks = |ask: Ask| {
+            let attempts = |request: RequestKind| {
                 window
-                    .knocks
+                    .attempts
                     .iter()
-                    .filter(move |knock| knock.client == client.index && knock.ask == ask)
-                    .filter(|knock| knock.at >= window.fault)
+                    .filter(move |attempt| {
+                        attempt.client == client.index && attempt.request == request
+                    })
+                    .filter(|attempt| attempt.at >= window.fault)
             };
-            let first = knocks(Ask::Resume)
-                .chain(knocks(Ask::Join))
+            let first = attempts(RequestKind::Resume)
+                .chain(attempts(RequestKind::Join))
                 .min_by(|one, other| one.at.total_cmp(&other.at));
             (hit || disturbed || first.is_some()).then(|| Reconnection {
                 kind: client.kind,
                 identity: client.identity.clone(),
-                knocked_ms: first.map(|knock| knock.at - window.fault),
-                knocked_at: first.map(|knock| knock.node),
-                resumes: knocks(Ask::Resume).count(),
-                joins: knocks(Ask::Join).count(),
+                first_attempt_ms: first.map(|attempt| attempt.at - window.fault),
+                first_attempt_node: first.map(|attempt| attempt.node),
+                resumes: attempts(RequestKind::Resume).count(),
+                joins: attempts(RequestKind::Join).count(),
                 reconnected_ms: after("reconnected"),
             })
         })
@@ -412,14 +417,14 @@ fn returns(window: &Window, clients: &[Client]) -> Vec<Reconnection> {
 
 /// Percentiles of durations in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub(crate) struct Spread {
+pub(crate) struct Percentiles {
     pub(crate) n: usize,
     pub(crate) p50: Ms,
     pub(crate) p99: Ms,
     pub(crate) max: Ms,
 }
 
-impl Spread {
+impl Percentiles {
     /// Computes nearest-rank percentiles. Returns `None` for empty input.
     pub(crate) fn of(values: impl IntoIterator<Item = Ms>) -> Option<Self> {
         let mut sorted: Vec<Ms> = values.into_iter().collect();

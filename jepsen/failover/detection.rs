@@ -49,7 +49,10 @@ mod tests {
 
     #[test]
     fn parses_log_timestamps() {
-        assert_eq!(parse_timestamp("1970-01-01T00:00:00.000000Z INFO x"), Some(0.0));
+        assert_eq!(
+            parse_timestamp("1970-01-01T00:00:00.000000Z INFO x"),
+            Some(0.0)
+        );
         assert_eq!(
             parse_timestamp("2024-02-29T12:00:00.500000Z x"),
             Some(1_709_208_000_500.0)

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 use testkit::cluster::{Cluster, binary};
 
-use super::judge::Touched;
+use super::checker::FaultScope;
 use crate::clock::{Ms, now_ms};
 use crate::lab::{NODES, Network};
 
@@ -76,16 +76,16 @@ impl Fault {
     }
 
     /// Selects the target of a round, rotating through the eligible nodes or links.
-    pub(crate) fn target(self, round: u32, leader: u64) -> Touched {
+    pub(crate) fn target(self, round: u32, leader: u64) -> FaultScope {
         let followers: Vec<u64> = (1..=NODES).filter(|id| *id != leader).collect();
         let turn = usize::try_from(round).unwrap_or(0);
         let follower = followers[turn % followers.len()];
         match self {
-            Self::KillFollower => Touched::Node(follower),
-            Self::KillLeader => Touched::Node(leader),
+            Self::KillFollower => FaultScope::Node(follower),
+            Self::KillLeader => FaultScope::Node(leader),
             Self::Freeze | Self::CutNode | Self::Drain => {
                 let all = [followers[0], leader, followers[1]];
-                Touched::Node(all[turn % all.len()])
+                FaultScope::Node(all[turn % all.len()])
             }
             Self::CutLink => {
                 let links = [
@@ -94,7 +94,7 @@ impl Fault {
                     (leader, followers[1]),
                 ];
                 let (a, b) = links[turn % links.len()];
-                Touched::Link(a, b)
+                FaultScope::Link(a, b)
             }
         }
     }
@@ -102,20 +102,20 @@ impl Fault {
     /// Injects the fault and returns the injection time.
     pub(crate) fn inject(
         self,
-        touched: Touched,
+        scope: FaultScope,
         cluster: &mut Cluster,
         network: &Network,
     ) -> Result<Ms> {
         let at = now_ms();
-        match (self, touched) {
-            (Self::KillFollower | Self::KillLeader, Touched::Node(id)) => {
+        match (self, scope) {
+            (Self::KillFollower | Self::KillLeader, FaultScope::Node(id)) => {
                 cluster.node(id).kill()?
             }
-            (Self::Freeze, Touched::Node(id)) => cluster.node(id).freeze()?,
-            (Self::CutNode, Touched::Node(id)) => network.cut_node(id)?,
-            (Self::CutLink, Touched::Link(a, b)) => network.cut_link(a, b)?,
-            (Self::Drain, Touched::Node(id)) => drain(cluster, id)?,
-            _ => bail!("{} cannot target {touched:?}", self.name()),
+            (Self::Freeze, FaultScope::Node(id)) => cluster.node(id).freeze()?,
+            (Self::CutNode, FaultScope::Node(id)) => network.cut_node(id)?,
+            (Self::CutLink, FaultScope::Link(a, b)) => network.cut_link(a, b)?,
+            (Self::Drain, FaultScope::Node(id)) => drain(cluster, id)?,
+            _ => bail!("{} cannot target {scope:?}", self.name()),
         }
         Ok(at)
     }
@@ -123,12 +123,12 @@ impl Fault {
     /// Heals a temporary fault.
     pub(crate) fn undo(
         self,
-        touched: Touched,
+        scope: FaultScope,
         cluster: &mut Cluster,
         network: &Network,
     ) -> Result<()> {
-        match (self, touched) {
-            (Self::Freeze, Touched::Node(id)) => cluster.node(id).thaw(),
+        match (self, scope) {
+            (Self::Freeze, FaultScope::Node(id)) => cluster.node(id).thaw(),
             (Self::CutNode | Self::CutLink, _) => network.heal(),
             _ => Ok(()),
         }
@@ -137,12 +137,12 @@ impl Fault {
     /// Heals the network and restarts the target node after the measurement window.
     pub(crate) fn repair(
         self,
-        touched: Touched,
+        scope: FaultScope,
         cluster: &mut Cluster,
         network: &Network,
     ) -> Result<()> {
         network.heal()?;
-        let Touched::Node(id) = touched else {
+        let FaultScope::Node(id) = scope else {
             return Ok(());
         };
         if self == Self::Drain {
@@ -177,13 +177,16 @@ mod tests {
     #[test]
     fn target_rotates_through_eligible_nodes() {
         let hit = |fault: Fault, round| match fault.target(round, 2) {
-            Touched::Node(id) => id,
+            FaultScope::Node(id) => id,
             other => panic!("{other:?}"),
         };
         let of = |fault| (0..3).map(|round| hit(fault, round)).collect::<Vec<_>>();
         assert_eq!(of(Fault::KillFollower), [1, 3, 1]);
         assert_eq!(of(Fault::KillLeader), [2, 2, 2]);
         assert_eq!(of(Fault::Freeze), [1, 2, 3]);
-        assert!(matches!(Fault::CutLink.target(0, 2), Touched::Link(1, 3)));
+        assert!(matches!(
+            Fault::CutLink.target(0, 2),
+            FaultScope::Link(1, 3)
+        ));
     }
 }

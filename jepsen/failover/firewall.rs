@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use serde_json::{Value, json};
 use testkit::cluster::{Place, merge, wait};
 
-use super::stage::{LIVE_MAX, ROOM, Stage};
+use super::testbed::{MEDIA_TIMEOUT, ROOM, Testbed};
 use crate::lab::load;
 
 /// A media path, named as in the admin API.
@@ -47,21 +47,21 @@ impl MediaPath {
     }
 
     /// Installs firewall rules that silently drop packets of higher-priority paths.
-    pub(super) fn enforce(self, stage: &Stage) -> Result<()> {
+    pub(super) fn enforce(self, testbed: &Testbed) -> Result<()> {
         let tcp = if self == Self::Tcp { "accept" } else { "drop" };
         let rule = "add rule bridge chaos between iifname \"c*\"";
         load(
-            &stage.names.switch(),
+            &testbed.names.switch(),
             &format!("{rule} meta l4proto udp drop\n{rule} tcp dport 7881 {tcp}"),
         )
     }
 
     /// Waits until the admin API reports this path for every client.
-    pub(super) fn confirm(self, stage: &Stage) -> Result<()> {
+    pub(super) fn confirm(self, testbed: &Testbed) -> Result<()> {
         let kind = self.to_possible_value().context("a name")?;
         tokio::task::block_in_place(|| {
-            wait(LIVE_MAX, "all clients are on the path", || {
-                let listed = stage.cluster.admin(&["participants", ROOM])?;
+            wait(MEDIA_TIMEOUT, "all clients are on the path", || {
+                let listed = testbed.cluster.admin(&["participants", ROOM])?;
                 let all = listed["participants"].as_array().context("a list")?;
                 Ok(all
                     .iter()

@@ -6,28 +6,28 @@ use anyhow::Result;
 use serde::Serialize;
 
 use super::agents::{Kind, Media};
-use super::judge::{Counts, Gap, Judgement, Path as Route, Spread};
+use super::checker::{Analysis, Counts, Gap, Path as Route, Percentiles};
 use crate::clock::Ms;
-use crate::say;
-use crate::wire::proof::Findings;
+use crate::print_line;
+use crate::wire::checker::Findings;
 
 /// Measurements without a fault, which show the machine's noise floor.
 #[derive(Serialize)]
-pub(crate) struct Quiet {
+pub(crate) struct Baseline {
     seconds: f64,
     /// Wakeup delay of a 5 ms sleep in the harness process.
-    timer_late_ms: Option<Spread>,
+    timer_late_ms: Option<Percentiles>,
     streams: Vec<Row>,
     counts: Counts,
 }
 
-impl Quiet {
-    pub(crate) fn new(seconds: f64, lateness: Vec<Ms>, judgement: &Judgement) -> Self {
+impl Baseline {
+    pub(crate) fn new(seconds: f64, lateness: Vec<Ms>, analysis: &Analysis) -> Self {
         Self {
             seconds,
-            timer_late_ms: Spread::of(lateness),
-            streams: rows(judgement.gaps.iter(), &[Route::Untouched], Side::Receiver),
-            counts: judgement.counts,
+            timer_late_ms: Percentiles::of(lateness),
+            streams: rows(analysis.gaps.iter(), &[Route::Untouched], Side::Receiver),
+            counts: analysis.counts,
         }
     }
 }
@@ -41,8 +41,8 @@ pub(crate) struct Round {
     /// Time until a surviving node detected the failure.
     pub(crate) detection_ms: Option<Ms>,
     /// Time until the load balancer marked the node down.
-    pub(crate) front_ms: Option<Ms>,
-    pub(crate) judgement: Judgement,
+    pub(crate) balancer_ms: Option<Ms>,
+    pub(crate) analysis: Analysis,
 }
 
 impl Round {
@@ -69,10 +69,11 @@ enum Side {
 #[derive(Serialize)]
 struct Row {
     media: Media,
+    #[serde(rename = "way")]
     route: Route,
     side: Side,
     kind: Kind,
-    ms: Spread,
+    ms: Percentiles,
     /// Number of streams still stalled when the window ended.
     open: usize,
 }
@@ -83,9 +84,9 @@ struct Section {
     /// Name of the fault.
     fault: &'static str,
     rounds: usize,
-    detection_ms: Option<Spread>,
-    front_marks_down_ms: Option<Spread>,
-    reconnected_ms: Vec<(Kind, Option<Spread>, usize)>,
+    detection_ms: Option<Percentiles>,
+    balancer_marks_down_ms: Option<Percentiles>,
+    reconnected_ms: Vec<(Kind, Option<Percentiles>, usize)>,
     /// Longest gaps, by the receiver's SDK.
     down: Vec<Row>,
     /// Longest gaps of streams published at the target node, by the publisher's SDK.
@@ -97,12 +98,12 @@ struct Section {
 /// All results of a run.
 #[derive(Serialize)]
 pub(crate) struct Report {
-    quiet: Quiet,
+    quiet: Baseline,
     faults: Vec<Section>,
 }
 
 impl Report {
-    pub(crate) fn new(quiet: Quiet) -> Self {
+    pub(crate) fn new(quiet: Baseline) -> Self {
         Self {
             quiet,
             faults: Vec::new(),
@@ -110,29 +111,31 @@ impl Report {
     }
 
     pub(crate) fn add(&mut self, fault: &'static str, rounds: Vec<Round>, wire: Option<Findings>) {
-        let gaps = || rounds.iter().flat_map(|round| &round.judgement.gaps);
+        let gaps = || rounds.iter().flat_map(|round| &round.analysis.gaps);
         let mut counts = Counts::default();
         for round in &rounds {
-            counts.add(&round.judgement.counts);
+            counts.add(&round.analysis.counts);
         }
         let reconnected = Kind::ALL.into_iter().filter_map(|kind| {
-            let returns: Vec<_> = rounds
+            let reconnections: Vec<_> = rounds
                 .iter()
-                .flat_map(|round| &round.judgement.returns)
+                .flat_map(|round| &round.analysis.reconnections)
                 .filter(|one| one.kind == kind)
                 .collect();
-            let times = returns.iter().filter_map(|one| one.reconnected_ms);
-            let never = returns
+            let times = reconnections.iter().filter_map(|one| one.reconnected_ms);
+            let never = reconnections
                 .iter()
                 .filter(|one| one.reconnected_ms.is_none())
                 .count();
-            (!returns.is_empty()).then(|| (kind, Spread::of(times), never))
+            (!reconnections.is_empty()).then(|| (kind, Percentiles::of(times), never))
         });
         let section = Section {
             fault,
             rounds: rounds.len(),
-            detection_ms: Spread::of(rounds.iter().filter_map(|round| round.detection_ms)),
-            front_marks_down_ms: Spread::of(rounds.iter().filter_map(|round| round.front_ms)),
+            detection_ms: Percentiles::of(rounds.iter().filter_map(|round| round.detection_ms)),
+            balancer_marks_down_ms: Percentiles::of(
+                rounds.iter().filter_map(|round| round.balancer_ms),
+            ),
             reconnected_ms: reconnected.collect(),
             down: rows(
                 gaps(),
@@ -153,7 +156,7 @@ impl Report {
     }
 
     /// Returns the report together with its violations.
-    pub(crate) fn judged(self) -> (Self, Vec<String>) {
+    pub(crate) fn with_violations(self) -> (Self, Vec<String>) {
         let violations = self.violations();
         (self, violations)
     }
@@ -172,16 +175,18 @@ impl Report {
             );
             if let Some(wire) = &section.wire {
                 if wire.packets == 0 {
-                    found.push(format!(
-                        "{name}: the capture is empty"
-                    ));
+                    found.push(format!("{name}: the capture is empty"));
                 }
-                if !wire.hold() {
+                if !wire.passed() {
                     found.push(format!(
                         "{name}: on the wire {} indices reused, {} packets of a previous home",
                         wire.index_reused, wire.older_after_newer
                     ));
-                    found.extend(wire.violations.iter().map(|told| format!("{name}: {told}")));
+                    found.extend(
+                        wire.violations
+                            .iter()
+                            .map(|description| format!("{name}: {description}")),
+                    );
                 }
             }
         }
@@ -214,7 +219,7 @@ fn rows<'a>(gaps: impl Iterator<Item = &'a Gap>, routes: &[Route], side: Side) -
                         gap.route() == (*route, media) && sdk == kind
                     })
                 };
-                if let Some(ms) = Spread::of(chosen().map(|gap| gap.ms)) {
+                if let Some(ms) = Percentiles::of(chosen().map(|gap| gap.ms)) {
                     rows.push(Row {
                         media,
                         route: *route,
@@ -239,15 +244,15 @@ impl Gap {
 /// Prints a progress line for one round.
 pub(crate) fn print_round(fault: &str, round: &Round) {
     let worst = |route: Route| {
-        let gaps = round.judgement.gaps.iter();
+        let gaps = round.analysis.gaps.iter();
         let longest = gaps
             .filter(|gap| gap.route() == (route, Media::Audio))
             .map(|gap| gap.ms)
             .reduce(f64::max);
         longest.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.0}"))
     };
-    let violated = round.judgement.counts.violated();
-    say(&format!(
+    let violated = round.analysis.counts.violated();
+    print_line(&format!(
         "{} {}: node {} (leader {}), detected {}, longest gap target->others {} others->target {} elsewhere {} ms; {}",
         fault,
         round.number + 1,
@@ -267,8 +272,8 @@ pub(crate) fn print_round(fault: &str, round: &Round) {
             violated.join(", ")
         },
     ));
-    for lost in &round.judgement.lost {
-        say(&format!(
+    for lost in &round.analysis.lost {
+        print_line(&format!(
             "  lost: message {} of {} to {}, sent {:.0} ms after the fault",
             lost.number, lost.from, lost.to, lost.sent_ms
         ));
@@ -276,8 +281,8 @@ pub(crate) fn print_round(fault: &str, round: &Round) {
 }
 
 /// Prints the fault-free baseline.
-pub(crate) fn print_quiet(quiet: &Quiet) {
-    say(&format!(
+pub(crate) fn print_baseline(quiet: &Baseline) {
+    print_line(&format!(
         "baseline, {:.0} s without a fault:",
         quiet.seconds
     ));
@@ -287,26 +292,26 @@ pub(crate) fn print_quiet(quiet: &Quiet) {
     }
     let violated = quiet.counts.violated();
     if !violated.is_empty() {
-        say(&format!("  even without a fault: {}", violated.join(", ")));
+        print_line(&format!("  even without a fault: {}", violated.join(", ")));
     }
 }
 
 /// Prints the full report.
 pub(crate) fn print(report: &Report) {
-    say("");
-    print_quiet(&report.quiet);
+    print_line("");
+    print_baseline(&report.quiet);
     for section in &report.faults {
-        say(&format!("\n{} x {}", section.fault, section.rounds));
+        print_line(&format!("\n{} x {}", section.fault, section.rounds));
         line("  detected by a survivor after", section.detection_ms, 0);
         line(
             "  marked down by the load balancer after",
-            section.front_marks_down_ms,
+            section.balancer_marks_down_ms,
             0,
         );
-        for (kind, spread, never) in &section.reconnected_ms {
+        for (kind, percentiles, never) in &section.reconnected_ms {
             line(
                 &format!("  {} reconnected after", kind.name()),
-                *spread,
+                *percentiles,
                 *never,
             );
         }
@@ -319,16 +324,16 @@ pub(crate) fn print(report: &Report) {
             .iter()
             .map(|(name, count)| format!("{name} {count}"))
             .collect();
-        say(&format!("  {}", counts.join(", ")));
+        print_line(&format!("  {}", counts.join(", ")));
         match &section.wire {
-            None => say("  nothing was captured"),
-            Some(wire) => say(&format!(
+            None => print_line("  nothing was captured"),
+            Some(wire) => print_line(&format!(
                 "  on the wire: {} packets, {} keys, {} addresses continued a key, {} moves, {} packets on proxied paths; {} indices reused, {} packets of a previous home, {} whose handshake was not seen, {} reports unread",
                 wire.packets,
                 wire.generations,
                 wire.continued,
                 wire.moves,
-                wire.lent,
+                wire.proxied,
                 wire.index_reused,
                 wire.older_after_newer,
                 wire.unattributed,
@@ -358,8 +363,8 @@ fn title(row: &Row) -> String {
     format!("{media} gap, {route}, {side} {}", row.kind.name())
 }
 
-fn line(what: &str, spread: Option<Spread>, open: usize) {
-    let figures = spread.map_or_else(
+fn line(what: &str, percentiles: Option<Percentiles>, open: usize) {
+    let figures = percentiles.map_or_else(
         || "never".to_owned(),
         |of| {
             format!(
@@ -373,5 +378,5 @@ fn line(what: &str, spread: Option<Spread>, open: usize) {
     } else {
         String::new()
     };
-    say(&format!("{what:<66} {figures}{open}"));
+    print_line(&format!("{what:<66} {figures}{open}"));
 }

@@ -9,16 +9,16 @@ use anyhow::{Context, Result};
 
 use super::Options;
 use super::agents::Kind;
+use super::checker::FaultScope;
 use super::detection;
 use super::faults::Fault;
-use super::judge::Touched;
 use super::report::{self, Report, Round};
-use super::stage::{BEFORE, LIVE_MAX, Stage, places};
+use super::testbed::{MEDIA_TIMEOUT, PRE_FAULT_WINDOW, Testbed, places};
 use crate::clock::now_ms;
 use crate::lab::{NODES, Names, floating_address, node_address};
 use crate::wire::capture::{Capture, Reader};
-use crate::wire::proof::{Findings, Proof};
-use crate::{Verdict, say};
+use crate::wire::checker::{Findings, WireChecker};
+use crate::{Verdict, print_line};
 
 /// Runs all rounds inside the network namespaces.
 pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) -> Result<Verdict> {
@@ -29,40 +29,40 @@ pub(super) async fn run(options: Options, names: Names, out: Option<PathBuf>) ->
         .filter(|fault| match fault.missing() {
             None => true,
             Some(why) => {
-                say(&format!("SKIPPED {}: {why}", fault.name()));
+                print_line(&format!("SKIPPED {}: {why}", fault.name()));
                 false
             }
         })
         .collect();
     if faults.is_empty() || options.rounds == 0 {
-        return Ok(Verdict::Vacuous("no fault was injected".to_owned()));
+        return Ok(Verdict::Inconclusive("no fault was injected".to_owned()));
     }
-    let mut stage = Stage::set_on(
+    let mut testbed = Testbed::start_on_path(
         options.path,
-        options.cast(),
+        options.client_mix(),
         names,
         places(names, None, options.floating),
     )
     .await?;
-    let outcome = stage.play(&options, &faults, out.as_deref()).await;
-    let outcome = outcome.map(Report::judged);
+    let outcome = testbed.run_plan(&options, &faults, out.as_deref()).await;
+    let outcome = outcome.map(Report::with_violations);
     let wants_logs = out.is_some();
-    stage
-        .conclude(outcome, &options.json, wants_logs, options.report_only)
+    testbed
+        .finish(outcome, &options.json, wants_logs, options.report_only)
         .await
 }
 
-impl Stage {
-    async fn play(
+impl Testbed {
+    async fn run_plan(
         &mut self,
         options: &Options,
         faults: &[Fault],
         out: Option<&Path>,
     ) -> Result<Report> {
-        self.gather().await?;
-        self.wait_until_live(LIVE_MAX).await?;
+        self.place_clients().await?;
+        self.wait_until_live(MEDIA_TIMEOUT).await?;
         let quiet = self.quiet(options.quiet).await?;
-        report::print_quiet(&quiet);
+        report::print_baseline(&quiet);
         let mut report = Report::new(quiet);
         for fault in faults {
             // Capture before the sessions start, so that the checker sees every DTLS handshake.
@@ -72,7 +72,7 @@ impl Stage {
                 let file = self.folder.path().join(format!("{}.pcap", fault.name()));
                 Some(Capture::start(self.names, &file)?)
             };
-            self.everybody_anew().await?;
+            self.rejoin_all().await?;
             let mut rounds = Vec::new();
             for number in 0..options.rounds {
                 let round = self.round(*fault, number).await?;
@@ -81,7 +81,9 @@ impl Stage {
                 rounds.push(round);
                 options.path.map_or(Ok(()), |path| path.confirm(self))?;
             }
-            let wire = capture.map(|capture| prove(capture, out)).transpose()?;
+            let wire = capture
+                .map(|capture| check_capture(capture, out))
+                .transpose()?;
             report.add(fault.name(), rounds, wire);
         }
         Ok(report)
@@ -90,24 +92,24 @@ impl Stage {
     /// Injects one fault, measures its effect, and waits until the cluster has recovered.
     async fn round(&mut self, fault: Fault, number: u32) -> Result<Round> {
         let leader = self.leader()?;
-        let touched = fault.target(number, leader);
-        self.fronts
+        let scope = fault.target(number, leader);
+        self.balancer
             .expect_silence(matches!(fault, Fault::Freeze | Fault::CutNode));
-        self.place_browsers(touched, number);
-        self.gather().await?;
-        self.wait_until_live(LIVE_MAX).await?;
-        tokio::time::sleep(Duration::from_millis(BEFORE as u64)).await;
-        self.record_from(now_ms() - BEFORE);
-        let at = fault.inject(touched, &mut self.cluster, &self.network)?;
-        let mut calm = at;
+        self.place_browsers(scope, number);
+        self.place_clients().await?;
+        self.wait_until_live(MEDIA_TIMEOUT).await?;
+        tokio::time::sleep(Duration::from_millis(PRE_FAULT_WINDOW as u64)).await;
+        self.record_from(now_ms() - PRE_FAULT_WINDOW);
+        let at = fault.inject(scope, &mut self.cluster, &self.network)?;
+        let mut healed = at;
         if let Some(lasts) = fault.lasts() {
             tokio::time::sleep(lasts).await;
-            fault.undo(touched, &mut self.cluster, &self.network)?;
-            calm = now_ms();
+            fault.undo(scope, &mut self.cluster, &self.network)?;
+            healed = now_ms();
         }
-        let judgement = self.observe(touched, at, calm).await;
-        let hit = match touched {
-            Touched::Node(id) => Some(id),
+        let analysis = self.observe(scope, at, healed).await;
+        let hit = match scope {
+            FaultScope::Node(id) => Some(id),
             _ => None,
         };
         let logs: Vec<String> = self
@@ -122,22 +124,22 @@ impl Stage {
             hit,
             leader,
             detection_ms: hit.and_then(|id| detection::from_logs(&logs, id, at)),
-            front_ms: hit
-                .and_then(|id| self.fronts.marked_down_since(id, at))
+            balancer_ms: hit
+                .and_then(|id| self.balancer.marked_down_since(id, at))
                 .map(|marked| marked - at),
-            judgement,
+            analysis,
         };
-        tokio::task::block_in_place(|| fault.repair(touched, &mut self.cluster, &self.network))?;
-        self.wait_until_whole()?;
+        tokio::task::block_in_place(|| fault.repair(scope, &mut self.cluster, &self.network))?;
+        self.wait_until_recovered()?;
         Ok(round)
     }
 
     /// Assigns homes to the few browser clients. The first is on the target node in two of three
     /// rounds, and the others on the following nodes.
-    fn place_browsers(&mut self, touched: Touched, round: u32) {
-        let first = match touched {
-            Touched::Node(id) | Touched::Link(id, _) => id,
-            Touched::None | Touched::Nodes(..) | Touched::All => 1,
+    fn place_browsers(&mut self, scope: FaultScope, round: u32) {
+        let first = match scope {
+            FaultScope::Node(id) | FaultScope::Link(id, _) => id,
+            FaultScope::None | FaultScope::Nodes(..) | FaultScope::All => 1,
         };
         let browsers = self
             .agents
@@ -151,17 +153,17 @@ impl Stage {
 }
 
 /// Stops a capture and checks its packets. Saves the file to `out` only if there is a violation.
-pub(crate) fn prove(capture: Capture, out: Option<&Path>) -> Result<Findings> {
+pub(crate) fn check_capture(capture: Capture, out: Option<&Path>) -> Result<Findings> {
     let file = capture.stop()?;
     let mut reader = Reader::open(&file)?;
-    let mut proof = Proof::new(|address| {
+    let mut checker = WireChecker::new(|address| {
         (1..=NODES).any(|id| [node_address(id), floating_address(id)].contains(&address))
     });
     while let Some(datagram) = reader.next()? {
-        proof.handle(&datagram);
+        checker.handle(&datagram);
     }
-    let findings = proof.findings();
-    if let (false, Some(out)) = (findings.hold(), out) {
+    let findings = checker.findings();
+    if let (false, Some(out)) = (findings.passed(), out) {
         std::fs::copy(&file, out.join(file.file_name().context("a file")?))?;
     }
     std::fs::remove_file(&file)?;

@@ -16,18 +16,18 @@ use testkit::cluster::{Cluster, Place, wait};
 use testkit::token;
 
 use super::agents::{Agent, Kind, Media};
+use super::checker::{Analysis, Client, FaultScope, Window, analyze};
 use super::firewall::MediaPath;
-use super::judge::{Client, Judgement, Touched, Window, judge};
-use super::report::{self, Quiet, Report};
+use super::report::{self, Baseline, Report};
+use crate::balancer::LoadBalancer;
 use crate::clock::{Ms, now_ms};
-use crate::front::Fronts;
 use crate::lab::{NODES, Names, Network, SWITCH_ADDRESS, floating_address, node_address};
-use crate::{Verdict, say};
+use crate::{Verdict, print_line};
 
 /// The room that all clients join.
 pub(crate) const ROOM: &str = "failover";
 /// Timeout for all subscribed streams to flow before a fault.
-pub(crate) const LIVE_MAX: Duration = Duration::from_secs(45);
+pub(crate) const MEDIA_TIMEOUT: Duration = Duration::from_secs(45);
 /// Minimum window length after a fault is injected or healed. The browser SDK takes over 2 s to
 /// report `reconnected`.
 const WINDOW_MIN: Ms = 5_000.0;
@@ -38,13 +38,13 @@ const SETTLED: Ms = 1_500.0;
 /// Timeout for in-flight messages to arrive after a window.
 const DELIVERY_TIMEOUT: Ms = 5_000.0;
 /// Length of the recording before a fault.
-pub(crate) const BEFORE: Ms = 3_000.0;
+pub(crate) const PRE_FAULT_WINDOW: Ms = 3_000.0;
 /// Time to allow for agents' reports, which are sent every 250 ms.
 const REPORT_DELAY: Duration = Duration::from_millis(600);
 
 /// The number of clients per SDK, and their load.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cast {
+pub(crate) struct ClientMix {
     /// Clients on the Python SDK.
     pub(crate) python: usize,
     /// Clients on rtc-node.
@@ -57,7 +57,7 @@ pub(crate) struct Cast {
     pub(crate) pause_ms: u64,
 }
 
-impl Cast {
+impl ClientMix {
     /// Returns the total number of clients.
     pub(crate) fn clients(self) -> usize {
         self.python + self.node + self.chromium
@@ -85,28 +85,32 @@ pub(crate) fn place(names: Names, id: u64) -> Place {
 }
 
 /// A cluster with its load balancer and clients.
-pub(crate) struct Stage {
+pub(crate) struct Testbed {
     pub(crate) cluster: Cluster,
     pub(crate) network: Network,
     pub(crate) names: Names,
-    pub(crate) fronts: Fronts,
+    pub(crate) balancer: LoadBalancer,
     pub(crate) agents: Vec<Agent>,
     /// The intended home node of each client.
     pub(crate) homes: Vec<u64>,
-    cast: Cast,
+    client_mix: ClientMix,
     pub(crate) folder: TempDir,
 }
 
-impl Stage {
+impl Testbed {
     /// Starts the nodes and the client processes. The clients do not join yet.
-    pub(crate) async fn start(cast: Cast, names: Names, places: &[Place]) -> Result<Self> {
-        Self::set_on(None, cast, names, places.to_vec()).await
+    pub(crate) async fn start(
+        client_mix: ClientMix,
+        names: Names,
+        places: &[Place],
+    ) -> Result<Self> {
+        Self::start_on_path(None, client_mix, names, places.to_vec()).await
     }
 
     /// Starts the nodes and clients, optionally behind a firewall that allows only `path`.
-    pub(super) async fn set_on(
+    pub(super) async fn start_on_path(
         path: Option<MediaPath>,
-        cast: Cast,
+        client_mix: ClientMix,
         names: Names,
         mut places: Vec<Place>,
     ) -> Result<Self> {
@@ -115,24 +119,24 @@ impl Stage {
             path.settings(&mut places, folder.path())
         })?;
         let cluster = tokio::task::block_in_place(|| Cluster::start_at(&places, &settings))?;
-        let homes = (1..=NODES).cycle().take(cast.clients()).collect();
-        let stage = Self::around((cluster, folder), cast, names, homes).await?;
-        path.map_or(Ok(()), |path| path.enforce(&stage))?;
-        Ok(stage)
+        let homes = (1..=NODES).cycle().take(client_mix.clients()).collect();
+        let testbed = Self::with_cluster((cluster, folder), client_mix, names, homes).await?;
+        path.map_or(Ok(()), |path| path.enforce(&testbed))?;
+        Ok(testbed)
     }
 
     /// Starts the load balancer and the clients for a running cluster. `homes` assigns a node to
     /// each client.
-    pub(crate) async fn around(
+    pub(crate) async fn with_cluster(
         (cluster, folder): (Cluster, TempDir),
-        cast: Cast,
+        client_mix: ClientMix,
         names: Names,
         homes: Vec<u64>,
     ) -> Result<Self> {
         let kinds: Vec<(Kind, usize)> = [
-            (Kind::Python, cast.python),
-            (Kind::Node, cast.node),
-            (Kind::Chromium, cast.chromium),
+            (Kind::Python, client_mix.python),
+            (Kind::Node, client_mix.node),
+            (Kind::Chromium, client_mix.chromium),
         ]
         .into_iter()
         .flat_map(|(kind, count)| (0..count).map(move |index| (kind, index)))
@@ -142,7 +146,7 @@ impl Stage {
             .iter()
             .map(|node| node.client_address().parse())
             .collect::<Result<_, _>>()?;
-        let fronts = Fronts::open(SWITCH_ADDRESS.into(), addresses, homes.clone()).await?;
+        let balancer = LoadBalancer::open(SWITCH_ADDRESS.into(), addresses, homes.clone()).await?;
         let mut agents = Vec::new();
         for (index, (kind, number)) in kinds.into_iter().enumerate() {
             let identity = format!("{}-{}", kind.name(), number + 1);
@@ -152,10 +156,10 @@ impl Stage {
             cluster,
             network: Network::new(names),
             names,
-            fronts,
+            balancer,
             agents,
             homes,
-            cast,
+            client_mix,
             folder,
         })
     }
@@ -163,23 +167,23 @@ impl Stage {
     /// Starts a measurement window by discarding observations older than `from`.
     pub(crate) fn record_from(&self, from: Ms) {
         for agent in &self.agents {
-            agent.forget(from);
+            agent.discard_before(from);
         }
     }
 
     /// Waits for recovery from a fault injected at `at` and healed at `healed`, then analyzes the
     /// window.
-    pub(crate) async fn observe(&self, touched: Touched, at: Ms, calm: Ms) -> Judgement {
-        self.wait_for_recovery(calm).await;
+    pub(crate) async fn observe(&self, scope: FaultScope, at: Ms, healed: Ms) -> Analysis {
+        self.wait_for_recovery(healed).await;
         let end = now_ms() - REPORT_DELAY.as_secs_f64() * 1e3;
-        self.analyze_settled(touched, at, end).await
+        self.analyze_settled(scope, at, end).await
     }
 
     /// Waits until all streams flow steadily, or until the window reaches its maximum length.
-    async fn wait_for_recovery(&self, calm: Ms) {
+    async fn wait_for_recovery(&self, healed: Ms) {
         let mut flowing_since = None;
-        while now_ms() < calm + WINDOW_MAX {
-            let flowing = now_ms() > calm + WINDOW_MIN && self.silent().is_empty();
+        while now_ms() < healed + WINDOW_MAX {
+            let flowing = now_ms() > healed + WINDOW_MIN && self.silent().is_empty();
             flowing_since = if flowing {
                 flowing_since.or(Some(now_ms()))
             } else {
@@ -193,18 +197,18 @@ impl Stage {
     }
 
     /// Analyzes the window after all in-flight messages have arrived or timed out.
-    async fn analyze_settled(&self, touched: Touched, at: Ms, end: Ms) -> Judgement {
+    async fn analyze_settled(&self, scope: FaultScope, at: Ms, end: Ms) -> Analysis {
         let deadline = now_ms() + DELIVERY_TIMEOUT;
         loop {
-            let judgement = self.judge(touched, at, end);
-            if judgement.counts.messages_lost == 0 || now_ms() > deadline {
-                return judgement;
+            let analysis = self.analyze(scope, at, end);
+            if analysis.counts.messages_lost == 0 || now_ms() > deadline {
+                return analysis;
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
     }
 
-    fn judge(&self, touched: Touched, at: Ms, end: Ms) -> Judgement {
+    fn analyze(&self, scope: FaultScope, at: Ms, end: Ms) -> Analysis {
         let clients: Vec<Client> = self
             .agents
             .iter()
@@ -218,23 +222,23 @@ impl Stage {
             })
             .collect();
         let window = Window {
-            touched,
+            scope,
             fault: at,
             end,
-            knocks: self.fronts.knocks_since(at),
+            attempts: self.balancer.attempts_since(at),
             listed: self
                 .served()
                 .map(|served| served.into_iter().map(|(identity, _)| identity).collect())
                 .unwrap_or_default(),
         };
-        judge(&window, &clients)
+        analyze(&window, &clients)
     }
 
     /// Measures media gaps and timer delays without a fault.
-    pub(crate) async fn quiet(&mut self, seconds: f64) -> Result<Quiet> {
+    pub(crate) async fn quiet(&mut self, seconds: f64) -> Result<Baseline> {
         self.record_from(now_ms());
         // Agents report in batches. Wait until earlier batches have arrived.
-        tokio::time::sleep(Duration::from_millis(BEFORE as u64)).await;
+        tokio::time::sleep(Duration::from_millis(PRE_FAULT_WINDOW as u64)).await;
         let at = now_ms();
         let mut lateness = Vec::new();
         let step = Duration::from_millis(5);
@@ -245,14 +249,14 @@ impl Stage {
         }
         tokio::time::sleep(REPORT_DELAY).await;
         let end = at + seconds * 1e3;
-        let judgement = self.analyze_settled(Touched::None, at, end).await;
-        Ok(Quiet::new(seconds, lateness, &judgement))
+        let analysis = self.analyze_settled(FaultScope::None, at, end).await;
+        Ok(Baseline::new(seconds, lateness, &analysis))
     }
 
     /// Returns each participant's identity and home, as reported by a healthy node.
     pub(crate) fn served(&self) -> Result<Vec<(String, u64)>> {
         let node = (1..=NODES)
-            .find(|id| self.fronts.is_up(*id))
+            .find(|id| self.balancer.is_up(*id))
             .context("no node is healthy")?;
         let listed = tokio::task::block_in_place(|| {
             self.cluster
@@ -269,7 +273,7 @@ impl Stage {
     }
 
     /// Rejoins each client that is not on its intended node or has a stalled stream.
-    pub(crate) async fn gather(&mut self) -> Result<()> {
+    pub(crate) async fn place_clients(&mut self) -> Result<()> {
         let served = self.served()?;
         let silent = self.silent();
         let misplaced: Vec<bool> = self
@@ -287,25 +291,25 @@ impl Stage {
     }
 
     /// Makes all clients leave and join again.
-    pub(crate) async fn everybody_anew(&mut self) -> Result<()> {
+    pub(crate) async fn rejoin_all(&mut self) -> Result<()> {
         let all = vec![true; self.agents.len()];
         self.join(&all).await?;
-        self.wait_until_live(LIVE_MAX).await
+        self.wait_until_live(MEDIA_TIMEOUT).await
     }
 
     async fn join(&mut self, which: &[bool]) -> Result<()> {
         let hears: Vec<_> = (0..self.agents.len())
             .map(|index| self.hears(index))
             .collect();
-        let (fronts, homes, pause_ms) = (&self.fronts, &self.homes, self.cast.pause_ms);
+        let (balancer, homes, pause_ms) = (&self.balancer, &self.homes, self.client_mix.pause_ms);
         let joining = self
             .agents
             .iter_mut()
             .filter(|agent| which[agent.index])
             .map(async |agent| {
                 agent.leave().await?;
-                fronts.want(agent.index, homes[agent.index]);
-                let url = format!("http://{SWITCH_ADDRESS}:{}", fronts.port(agent.index));
+                balancer.set_preferred(agent.index, homes[agent.index]);
+                let url = format!("http://{SWITCH_ADDRESS}:{}", balancer.port(agent.index));
                 let token = token::join(ROOM, &agent.identity, &json!({}));
                 agent
                     .join(&url, &token, hears[agent.index].as_deref(), pause_ms)
@@ -318,8 +322,8 @@ impl Stage {
     /// successors, so every publisher has a subscriber.
     fn hears(&self, index: usize) -> Option<Vec<String>> {
         let count = self.agents.len();
-        (self.cast.hears > 0 && self.cast.hears < count - 1).then(|| {
-            (1..=self.cast.hears)
+        (self.client_mix.hears > 0 && self.client_mix.hears < count - 1).then(|| {
+            (1..=self.client_mix.hears)
                 .map(|step| self.agents[(index + step) % count].identity.clone())
                 .collect()
         })
@@ -362,9 +366,7 @@ impl Stage {
             }
             if now_ms() > deadline {
                 let diagnostics = self.diagnostics(&silent);
-                bail!(
-                    "streams are still stalled after {limit:?}: {silent:?}\n{diagnostics}"
-                );
+                bail!("streams are still stalled after {limit:?}: {silent:?}\n{diagnostics}");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -423,7 +425,7 @@ impl Stage {
 
     /// Waits until all nodes pass their health checks and agree on leader, applied index and state
     /// hash.
-    pub(crate) fn wait_until_whole(&self) -> Result<()> {
+    pub(crate) fn wait_until_recovered(&self) -> Result<()> {
         tokio::task::block_in_place(|| {
             wait(Duration::from_secs(30), "the cluster has converged", || {
                 let mut seen = std::collections::BTreeSet::new();
@@ -435,14 +437,14 @@ impl Stage {
                         hash["applied"], hash["state_hash"]
                     ));
                 }
-                Ok(seen.len() == 1 && (1..=NODES).all(|id| self.fronts.is_up(id)))
+                Ok(seen.len() == 1 && (1..=NODES).all(|id| self.balancer.is_up(id)))
             })
         })
     }
 
     /// Stops the testbed, then writes and prints the report. Saves the logs on failure or if
     /// `wants_logs` is set.
-    pub(crate) async fn conclude(
+    pub(crate) async fn finish(
         self,
         outcome: Result<(Report, Vec<String>)>,
         json: &Path,
@@ -450,13 +452,13 @@ impl Stage {
         report_only: bool,
     ) -> Result<Verdict> {
         if let Err(failure) = &outcome {
-            say(&format!("the run failed: {failure:#}"));
+            print_line(&format!("the run failed: {failure:#}"));
         }
         let passed = matches!(&outcome, Ok((_, violations)) if violations.is_empty());
         if wants_logs || !passed {
-            self.keep_logs(json)?;
+            self.save_logs(json)?;
         }
-        let stopped = self.strike().await;
+        let stopped = self.shutdown().await;
         let (report, violations) = outcome?;
         stopped?;
         report.write(json)?;
@@ -465,7 +467,7 @@ impl Stage {
     }
 
     /// Copies the node and agent logs next to the report.
-    pub(crate) fn keep_logs(&self, beside: &Path) -> Result<()> {
+    pub(crate) fn save_logs(&self, beside: &Path) -> Result<()> {
         let folder = beside.with_extension("logs");
         std::fs::create_dir_all(&folder)?;
         for node in &self.cluster.nodes {
@@ -473,12 +475,12 @@ impl Stage {
         }
         let agents = self.folder.path().join("agents.txt");
         std::fs::copy(agents, folder.join("agents.txt"))?;
-        say(&format!("logs are in {}", folder.display()));
+        print_line(&format!("logs are in {}", folder.display()));
         Ok(())
     }
 
     /// Stops all clients and nodes.
-    pub(crate) async fn strike(self) -> Result<()> {
+    pub(crate) async fn shutdown(self) -> Result<()> {
         let _ = self.network.heal();
         join_all(self.agents.into_iter().map(Agent::quit)).await;
         let mut cluster = self.cluster;

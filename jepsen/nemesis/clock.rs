@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::Injected;
 use crate::clock::now_ms;
-use crate::net::emulator::Chance;
+use crate::net::emulator::Rng;
 use crate::run::world::World;
 use crate::shim::{Field, Page};
 
@@ -26,18 +26,18 @@ impl Drop for ClockGuard {
 }
 
 /// Shifts a node's wall clock until the fault is healed.
-pub(super) fn jump(world: &World, target: u64, chance: &mut Chance) -> Result<Injected> {
+pub(super) fn jump(world: &World, target: u64, rng: &mut Rng) -> Result<Injected> {
     let page = world.page(target)?;
-    let by = *chance.pick(&JUMPS_S);
+    let by = *rng.pick(&JUMPS_S);
     page.set(Field::WallOffsetNs, by * 1_000_000_000)?;
-    Ok(Injected::of(vec![target], format!("{target}: {by:+} s")).holding(ClockGuard(page)))
+    Ok(Injected::of(vec![target], format!("{target}: {by:+} s")).with_guard(ClockGuard(page)))
 }
 
 /// Makes a node's wall clock run fast or slow.
-pub(super) fn drift(world: &World, target: u64, chance: &mut Chance) -> Result<Injected> {
+pub(super) fn drift(world: &World, target: u64, rng: &mut Rng) -> Result<Injected> {
     let page = world.page(target)?;
-    let ppm = *chance.pick(&DRIFTS_PPM);
+    let ppm = *rng.pick(&DRIFTS_PPM);
     page.set(Field::WallDriftSinceNs, (now_ms() * 1e6) as i64)?;
     page.set(Field::WallDriftPpm, ppm)?;
-    Ok(Injected::of(vec![target], format!("{target}: {ppm:+} ppm")).holding(ClockGuard(page)))
+    Ok(Injected::of(vec![target], format!("{target}: {ppm:+} ppm")).with_guard(ClockGuard(page)))
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use testkit::cluster::wait;
 
-use super::{Class, Injected, Undo};
-use crate::net::End;
-use crate::net::emulator::Chance;
+use super::{FaultClass, Injected, Undo};
+use crate::net::Host;
+use crate::net::emulator::Rng;
 use crate::net::impairment::{Impairment, between};
 use crate::run::world::World;
 use crate::shim::{Field, Page};
@@ -27,11 +27,9 @@ pub(crate) fn available() -> Result<(), String> {
 /// Simulates a simultaneous power loss. Cuts the network first so that no packet escapes, then
 /// drops unsynced data, then kills the processes.
 pub(super) fn power(world: &mut World, hit: &[u64]) -> Result<Injected> {
-    let ends: Vec<End> = hit.iter().map(|id| End::node(*id)).collect();
-    let all = world.ends();
-    let partition = world
-        .control
-        .impair(between(&ends, &all), Impairment::CUT);
+    let hosts: Vec<Host> = hit.iter().map(|id| Host::node(*id)).collect();
+    let all = world.hosts();
+    let partition = world.control.impair(between(&hosts, &all), Impairment::CUT);
     for id in hit {
         world.cut_power(*id)?;
     }
@@ -39,14 +37,14 @@ pub(super) fn power(world: &mut World, hit: &[u64]) -> Result<Injected> {
         world.kill(*id)?;
     }
     let mut injected =
-        Injected::of(hit.to_vec(), format!("{hit:?} without power")).holding(partition);
+        Injected::of(hit.to_vec(), format!("{hit:?} without power")).with_guard(partition);
     injected.stopped.extend(hit);
-    injected.dark.extend(hit);
+    injected.unpowered.extend(hit);
     Ok(injected)
 }
 
 /// Tears the node's next write and kills the node.
-pub(super) fn torn_tail(world: &mut World, target: u64, chance: &mut Chance) -> Result<Injected> {
+pub(super) fn torn_tail(world: &mut World, target: u64, rng: &mut Rng) -> Result<Injected> {
     let page = world.page(target)?;
     page.set(Field::WriteTorn, 1)?;
     let torn = FieldGuard(page, Field::WriteTorn);
@@ -54,28 +52,28 @@ pub(super) fn torn_tail(world: &mut World, target: u64, chance: &mut Chance) -> 
         Ok(!world.is_running(target))
     })?;
     world.kill(target)?;
-    let _ = chance.next();
+    let _ = rng.next();
     let mut injected =
-        Injected::of(vec![target], format!("{target}: the last write is torn")).holding(torn);
+        Injected::of(vec![target], format!("{target}: the last write is torn")).with_guard(torn);
     injected.stopped.push(target);
     Ok(injected)
 }
 
 /// Kills a node and flips one bit in its data folder.
-pub(super) fn flipped_bit(world: &mut World, target: u64, chance: &mut Chance) -> Result<Injected> {
+pub(super) fn flipped_bit(world: &mut World, target: u64, rng: &mut Rng) -> Result<Injected> {
     world.kill(target)?;
     let mut files = Vec::new();
     files_below(&world.data(target), &mut files)?;
     // Try random files until one has a non-zero byte to corrupt.
     for _ in 0..200 {
-        let file = chance.pick(&files).clone();
-        if let Some(at) = flip(&file, chance)? {
+        let file = rng.pick(&files).clone();
+        if let Some(at) = flip(&file, rng)? {
             let name = file
                 .strip_prefix(world.data(target))
                 .unwrap_or(&file)
                 .display();
-            let told = format!("{target}: a bit of {name} flipped at {at}");
-            let mut injected = Injected::of(vec![target], told);
+            let description = format!("{target}: a bit of {name} flipped at {at}");
+            let mut injected = Injected::of(vec![target], description);
             injected.undo.push(Undo::StartOrReplace(target));
             return Ok(injected);
         }
@@ -85,18 +83,18 @@ pub(super) fn flipped_bit(world: &mut World, target: u64, chance: &mut Chance) -
 }
 
 /// Flips a bit in a random non-zero byte and returns its offset. Zero bytes may be unused space.
-fn flip(path: &Path, chance: &mut Chance) -> Result<Option<u64>> {
+fn flip(path: &Path, rng: &mut Rng) -> Result<Option<u64>> {
     let file = File::options().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
     if length == 0 {
         return Ok(None);
     }
     for _ in 0..64 {
-        let at = chance.below(length);
+        let at = rng.below(length);
         let mut byte = [0];
         file.read_exact_at(&mut byte, at)?;
         if byte[0] != 0 {
-            byte[0] ^= 1 << chance.below(8);
+            byte[0] ^= 1 << rng.below(8);
             file.write_all_at(&byte, at)?;
             file.sync_all()?;
             return Ok(Some(at));
@@ -132,19 +130,19 @@ impl Drop for FieldGuard {
 
 /// Makes writes or syncs fail or slow down. After I/O errors, healing restarts the node, as an
 /// operator would.
-pub(super) fn failing(world: &World, target: u64, class: Class) -> Result<Injected> {
+pub(super) fn failing(world: &World, target: u64, class: FaultClass) -> Result<Injected> {
     let page = world.page(target)?;
-    let (field, value, told) = match class {
-        Class::WriteError => (Field::WriteEioPpm, 200_000, "a fifth of the writes fails"),
-        Class::SyncError => (Field::SyncEioPpm, 500_000, "half of the syncs fails"),
-        Class::SlowDisk => (Field::SyncDelayUs, 80_000, "80 ms more for each sync"),
-        Class::StalledDisk => (Field::SyncDelayUs, 600_000_000, "no sync returns"),
+    let (field, value, description) = match class {
+        FaultClass::WriteError => (Field::WriteEioPpm, 200_000, "a fifth of the writes fails"),
+        FaultClass::SyncError => (Field::SyncEioPpm, 500_000, "half of the syncs fails"),
+        FaultClass::SlowDisk => (Field::SyncDelayUs, 80_000, "80 ms more for each sync"),
+        FaultClass::StalledDisk => (Field::SyncDelayUs, 600_000_000, "no sync returns"),
         other => bail!("{} is not a disk fault", other.name()),
     };
     page.set(field, value)?;
-    let mut injected =
-        Injected::of(vec![target], format!("{target}: {told}")).holding(FieldGuard(page, field));
-    if matches!(class, Class::WriteError | Class::SyncError) {
+    let mut injected = Injected::of(vec![target], format!("{target}: {description}"))
+        .with_guard(FieldGuard(page, field));
+    if matches!(class, FaultClass::WriteError | FaultClass::SyncError) {
         injected.undo.push(Undo::Restart(target));
     }
     Ok(injected)
@@ -175,16 +173,16 @@ pub(super) fn full(world: &World, target: u64) -> Result<Injected> {
         }
     }
     let _ = std::io::Write::write_all(&mut file, &[0; 4096]);
-    let told = format!(
+    let description = format!(
         "{target}: the disk is full ({} MiB of filler)",
         length >> 20
     );
     // The journal's preallocated space would hide the fault, so the shim also returns ENOSPC.
     let page = world.page(target)?;
     page.set(Field::WriteEnospc, 1)?;
-    let mut injected = Injected::of(vec![target], told)
-        .holding(FieldGuard(page, Field::WriteEnospc))
-        .holding(filler);
+    let mut injected = Injected::of(vec![target], description)
+        .with_guard(FieldGuard(page, Field::WriteEnospc))
+        .with_guard(filler);
     injected.undo.push(Undo::Restart(target));
     Ok(injected)
 }

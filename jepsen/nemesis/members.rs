@@ -7,8 +7,8 @@ use serde_json::json;
 use testkit::cluster::wait;
 
 use super::{Injected, Undo};
-use crate::api::{Answer, Api};
-use crate::run::world::{READY_MAX, World};
+use crate::api::{Api, CallOutcome};
+use crate::run::world::{RECOVERY_TIMEOUT, World};
 
 /// Timeout for a drained node to move all its participants.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -41,7 +41,7 @@ pub(super) fn undo(undo: Undo, world: &mut World) -> Result<Option<String>> {
             if world.wait_until_answers(id).is_ok() {
                 return Ok(Some(format!("node {id} starts with a flipped bit")));
             }
-            let why = world.last_words(id);
+            let why = world.log_tail(id);
             world.kill(id)?;
             world.admin_elsewhere(id, &["remove-node", &id.to_string()])?;
             rejoin(world, id)?;
@@ -69,7 +69,7 @@ pub(super) fn replace(world: &mut World, target: u64) -> Result<Injected> {
 }
 
 /// Kills a node, then grows and purges the log, so that the node needs a snapshot to catch up.
-pub(super) fn away(world: &mut World, target: u64) -> Result<Injected> {
+pub(super) fn force_snapshot(world: &mut World, target: u64) -> Result<Injected> {
     world.kill(target)?;
     let mut injected = Injected::of(vec![target], String::new());
     injected.stopped.push(target);
@@ -91,7 +91,8 @@ pub(super) fn away(world: &mut World, target: u64) -> Result<Injected> {
     if missing < MISSING_MIN {
         bail!("node {target} lacks {missing} entries, too few to be sure that it needs a snapshot");
     }
-    injected.told = format!("{target} missed {missing} entries that all other nodes have purged");
+    injected.description =
+        format!("{target} missed {missing} entries that all other nodes have purged");
     Ok(injected)
 }
 
@@ -108,7 +109,7 @@ fn grow_log(url: &str, writer: usize) {
         } else {
             ("CreateRoom", json!({ "name": room, "emptyTimeout": 7200 }))
         };
-        created |= matches!(api.call(method, &room, &body), Answer::Done(_));
+        created |= matches!(api.call(method, &room, &body), CallOutcome::Done(_));
     }
 }
 
@@ -119,7 +120,7 @@ pub(super) fn rolling_restart(world: &mut World) -> Result<Injected> {
         world.terminate(*id)?;
         world.start(*id)?;
         world.wait_until_answers(*id)?;
-        world.wait_until_whole(READY_MAX)?;
+        world.wait_until_recovered(RECOVERY_TIMEOUT)?;
     }
     Ok(Injected::of(ids, "all, one after the other".to_owned()))
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-use super::{Class, Injected};
-use crate::net::End;
-use crate::net::emulator::{Chance, Control};
+use super::{FaultClass, Injected};
+use crate::net::Host;
+use crate::net::emulator::{Control, Rng};
 use crate::net::impairment::{Impairment, Pairs, between};
 use crate::run::world::World;
 
@@ -17,53 +17,53 @@ const MS: u64 = 1_000_000;
 
 /// Injects a network fault.
 pub(super) fn inject(
-    class: Class,
+    class: FaultClass,
     world: &World,
     target: u64,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<Injected> {
-    let (pairs, hit, told) = affected_links(class, world, target, chance)?;
-    let injected = Injected::of(hit, told);
-    if class == Class::Flapping {
-        let flapper = Flapper::start(world.control.clone(), pairs, chance.next());
-        return Ok(injected.holding(flapper));
+    let (pairs, hit, description) = affected_links(class, world, target, rng)?;
+    let injected = Injected::of(hit, description);
+    if class == FaultClass::Flapping {
+        let flapper = Flapper::start(world.control.clone(), pairs, rng.next());
+        return Ok(injected.with_guard(flapper));
     }
-    let guard = world.control.impair(pairs, impairment(class, chance));
-    Ok(injected.holding(guard))
+    let guard = world.control.impair(pairs, impairment(class, rng));
+    Ok(injected.with_guard(guard))
 }
 
 /// Returns the link impairment for a fault class, with random parameters.
-fn impairment(class: Class, chance: &mut Chance) -> Impairment {
+fn impairment(class: FaultClass, rng: &mut Rng) -> Impairment {
     let unimpaired = Impairment::default();
     match class {
-        Class::Delay => Impairment {
-            delay_ns: (20 + chance.below(80)) * MS,
+        FaultClass::Delay => Impairment {
+            delay_ns: (20 + rng.below(80)) * MS,
             ..unimpaired
         },
-        Class::Jitter => Impairment {
+        FaultClass::Jitter => Impairment {
             delay_ns: 20 * MS,
-            jitter_ns: (10 + chance.below(30)) * MS,
+            jitter_ns: (10 + rng.below(30)) * MS,
             ..unimpaired
         },
-        Class::Loss => Impairment {
-            loss: 0.02 + chance.share() * 0.18,
+        FaultClass::Loss => Impairment {
+            loss: 0.02 + rng.uniform() * 0.18,
             ..unimpaired
         },
-        Class::Duplication => Impairment {
-            duplicate: 0.05 + chance.share() * 0.3,
+        FaultClass::Duplication => Impairment {
+            duplicate: 0.05 + rng.uniform() * 0.3,
             ..unimpaired
         },
-        Class::Reorder => Impairment {
+        FaultClass::Reorder => Impairment {
             delay_ns: 5 * MS,
-            reorder: 0.05 + chance.share() * 0.2,
+            reorder: 0.05 + rng.uniform() * 0.2,
             ..unimpaired
         },
-        Class::Corruption => Impairment {
-            corrupt: 0.01 + chance.share() * 0.05,
+        FaultClass::Corruption => Impairment {
+            corrupt: 0.01 + rng.uniform() * 0.05,
             ..unimpaired
         },
-        Class::Bandwidth => Impairment {
-            rate_bps: 300_000 + chance.below(1_700_000),
+        FaultClass::Bandwidth => Impairment {
+            rate_bps: 300_000 + rng.below(1_700_000),
             ..unimpaired
         },
         _ => Impairment::CUT,
@@ -72,97 +72,99 @@ fn impairment(class: Class, chance: &mut Chance) -> Impairment {
 
 /// Returns the directed links and the nodes that a fault affects, and a description.
 fn affected_links(
-    class: Class,
+    class: FaultClass,
     world: &World,
     target: u64,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(Pairs, Vec<u64>, String)> {
     let ids: Vec<u64> = world.ids().collect();
-    let end = |ids: &[u64]| -> Vec<End> { ids.iter().map(|id| End::node(*id)).collect() };
+    let host = |ids: &[u64]| -> Vec<Host> { ids.iter().map(|id| Host::node(*id)).collect() };
     let others: Vec<u64> = ids.iter().copied().filter(|id| *id != target).collect();
     // All nodes in ring order, starting at the target.
     let ring: Vec<u64> = (0..ids.len())
         .map(|step| ids[(usize::try_from(target - 1).unwrap_or(0) + step) % ids.len()])
         .collect();
     let minority = ids.len() / 2;
-    let clients = world.client_ends();
+    let clients = world.client_hosts();
     Ok(match class {
-        Class::Halves => {
+        FaultClass::Halves => {
             // Put the leader in the minority or the majority at random.
-            let few = if chance.below(2) == 0 {
+            let few = if rng.below(2) == 0 {
                 ring[..minority].to_vec()
             } else {
                 ring[ids.len() - minority..].to_vec()
             };
             let many: Vec<u64> = ids.iter().copied().filter(|id| !few.contains(id)).collect();
-            let told = format!("{few:?} | {many:?}");
-            (between(&end(&few), &end(&many)), few, told)
+            let description = format!("{few:?} | {many:?}");
+            (between(&host(&few), &host(&many)), few, description)
         }
-        Class::Ring => {
+        FaultClass::Ring => {
             let count = ring.len();
             let mut pairs = Pairs::new();
             for one in 0..count {
                 for two in one + 1..count {
                     let apart = (two - one).min(count - (two - one));
                     if apart > count / 4 {
-                        pairs.extend(between(&end(&[ring[one]]), &end(&[ring[two]])));
+                        pairs.extend(between(&host(&[ring[one]]), &host(&[ring[two]])));
                     }
                 }
             }
             (pairs, Vec::new(), format!("ring {ring:?}"))
         }
-        Class::Bridge => {
+        FaultClass::Bridge => {
             let side = (ring.len() - 1) / 2;
             let (left, right) = (&ring[1..=side], &ring[side + 1..]);
-            let told = format!("{left:?} - {target} - {right:?}");
-            (between(&end(left), &end(right)), Vec::new(), told)
+            let description = format!("{left:?} - {target} - {right:?}");
+            (between(&host(left), &host(right)), Vec::new(), description)
         }
-        Class::OneWay => {
-            let pairs = others.iter().map(|id| (End::node(*id), End::node(target)));
+        FaultClass::OneWay => {
+            let pairs = others
+                .iter()
+                .map(|id| (Host::node(*id), Host::node(target)));
             (
                 pairs.collect(),
                 vec![target],
                 format!("{target} receives from no node"),
             )
         }
-        Class::Link => {
-            let other = *chance.pick(&others);
-            let pairs = between(&end(&[target]), &end(&[other]));
+        FaultClass::Link => {
+            let other = *rng.pick(&others);
+            let pairs = between(&host(&[target]), &host(&[other]));
             (pairs, Vec::new(), format!("{target} -/- {other}"))
         }
-        Class::Flapping => {
-            let pairs = between(&end(&[target]), &end(&others));
+        FaultClass::Flapping => {
+            let pairs = between(&host(&[target]), &host(&others));
             (pairs, vec![target], format!("{target} is flapping"))
         }
-        Class::ClientCut => {
+        FaultClass::ClientCut => {
             // The admin and server APIs stay reachable.
-            let participants: Vec<End> = clients
+            let participants: Vec<Host> = clients
                 .iter()
                 .copied()
-                .filter(|end| *end != End::JUDGE)
+                .filter(|host| *host != Host::HARNESS)
                 .collect();
-            let pairs = between(&end(&[target]), &participants);
+            let pairs = between(&host(&[target]), &participants);
             (pairs, Vec::new(), format!("{target} -/- clients"))
         }
-        Class::Bandwidth => {
-            let mut all = end(&others);
+        FaultClass::Bandwidth => {
+            let mut all = host(&others);
             all.extend(&clients);
-            let pairs = between(&end(&[target]), &all);
+            let pairs = between(&host(&[target]), &all);
             (pairs, vec![target], format!("{target} is rate limited"))
         }
-        Class::Delay
-        | Class::Jitter
-        | Class::Loss
-        | Class::Duplication
-        | Class::Reorder
-        | Class::Corruption => {
-            let mut all = end(&ids);
-            let mut told = "between nodes".to_owned();
-            if chance.below(2) == 0 {
+        FaultClass::Delay
+        | FaultClass::Jitter
+        | FaultClass::Loss
+        | FaultClass::Duplication
+        | FaultClass::Reorder
+        | FaultClass::Corruption => {
+            let mut all = host(&ids);
+            let mut description = "between nodes".to_owned();
+            if rng.below(2) == 0 {
                 all.extend(&clients);
-                "between all".clone_into(&mut told);
+                "between all".clone_into(&mut description);
             }
-            (between(&end(&ids), &all), Vec::new(), told)
+            (between(&host(&ids), &all), Vec::new(), description)
         }
         other => bail!("{} is not a network fault", other.name()),
     })
@@ -178,13 +180,13 @@ impl Flapper {
     fn start(control: Control, pairs: Pairs, seed: u64) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
-        let mut chance = Chance(seed);
+        let mut rng = Rng(seed);
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 let guard = control.impair(pairs.clone(), Impairment::CUT);
-                std::thread::sleep(Duration::from_millis(50 + chance.below(400)));
+                std::thread::sleep(Duration::from_millis(50 + rng.below(400)));
                 drop(guard);
-                std::thread::sleep(Duration::from_millis(50 + chance.below(400)));
+                std::thread::sleep(Duration::from_millis(50 + rng.below(400)));
             }
         });
         Self {

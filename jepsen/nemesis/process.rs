@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use testkit::cluster::wait;
 
 use super::Injected;
-use crate::net::emulator::Chance;
+use crate::net::emulator::Rng;
 use crate::run::world::World;
 
 /// Sends SIGKILL to a node. Healing restarts it.
@@ -26,7 +26,7 @@ pub(super) fn pause(world: &World, target: u64) -> Result<Injected> {
     let pid = world.pid(target).context("the node is not running")?;
     let paused = Paused(PidFd::open(pid)?);
     paused.0.signal(libc::SIGSTOP)?;
-    Ok(Injected::of(vec![target], format!("{target} paused")).holding(paused))
+    Ok(Injected::of(vec![target], format!("{target} paused")).with_guard(paused))
 }
 
 struct Paused(PidFd);
@@ -159,10 +159,10 @@ impl Drop for Cgroup {
 }
 
 /// Limits a node to a few percent of a CPU until the fault is healed.
-pub(super) fn starve_cpu(world: &World, target: u64, chance: &mut Chance) -> Result<Injected> {
+pub(super) fn starve_cpu(world: &World, target: u64, rng: &mut Rng) -> Result<Injected> {
     /// CPU quotas per 50 ms period.
     const QUOTAS_US: [u64; 3] = [1000, 2000, 4000];
-    let quota = *chance.pick(&QUOTAS_US);
+    let quota = *rng.pick(&QUOTAS_US);
     let pid = world.pid(target).context("the node is not running")?;
     let name = world.group_name(target, "cpu");
     let group = match controllers()? {
@@ -180,8 +180,8 @@ pub(super) fn starve_cpu(world: &World, target: u64, chance: &mut Chance) -> Res
         }
     };
     group.enter()?;
-    let told = format!("{target}: {} % of a core", quota / 500);
-    Ok(Injected::of(vec![target], told).holding(group))
+    let description = format!("{target}: {} % of a core", quota / 500);
+    Ok(Injected::of(vec![target], description).with_guard(group))
 }
 
 /// Exhausts the memory of the node's cgroup, so that the OOM killer kills the node. Healing
@@ -219,8 +219,8 @@ pub(super) fn starve_memory(world: &mut World, target: u64) -> Result<Injected> 
     })?;
     world.kill(target)?;
     drop(hog);
-    let told = format!("{target}: killed by the OOM killer");
-    let mut injected = Injected::of(vec![target], told).holding(group);
+    let description = format!("{target}: killed by the OOM killer");
+    let mut injected = Injected::of(vec![target], description).with_guard(group);
     injected.stopped.push(target);
     Ok(injected)
 }

@@ -14,11 +14,11 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, anyhow};
 
-use super::End;
+use super::Host;
 use super::impairment::{Effects, Impairment, Pairs};
 use super::tun::{self, Tun};
 use crate::clock::now_ms;
-use crate::wire::packet::{Datagram, Hardware};
+use crate::wire::packet::{Datagram, MacAddress};
 
 /// Poll timeout, which bounds the delay of a shutdown.
 const IDLE_NS: u64 = 20_000_000;
@@ -79,14 +79,14 @@ pub(crate) struct Emulator {
 }
 
 /// Removes an impairment on drop.
-pub(crate) struct InForce {
+pub(crate) struct ImpairmentGuard {
     shared: Arc<Shared>,
     number: u64,
 }
 
-impl Drop for InForce {
+impl Drop for ImpairmentGuard {
     fn drop(&mut self) {
-        let mut effects = self.shared.effects.lock().expect("no holder panics");
+        let mut effects = self.shared.effects.lock().expect("lock is not poisoned");
         effects.remove(self.number);
         self.shared.version.fetch_add(1, Ordering::Release);
     }
@@ -98,19 +98,23 @@ pub(crate) struct Control(Arc<Shared>);
 
 impl Control {
     /// Applies an impairment to `pairs` until the returned guard is dropped.
-    pub(crate) fn impair(&self, pairs: Pairs, impairment: Impairment) -> InForce {
-        let mut effects = self.0.effects.lock().expect("no holder panics");
+    pub(crate) fn impair(&self, pairs: Pairs, impairment: Impairment) -> ImpairmentGuard {
+        let mut effects = self.0.effects.lock().expect("lock is not poisoned");
         let number = effects.add(pairs, impairment);
         self.0.version.fetch_add(1, Ordering::Release);
-        InForce {
+        ImpairmentGuard {
             shared: self.0.clone(),
             number,
         }
     }
 
     /// Whether nothing is impaired.
-    pub(crate) fn is_calm(&self) -> bool {
-        self.0.effects.lock().expect("no holder panics").is_empty()
+    pub(crate) fn is_fault_free(&self) -> bool {
+        self.0
+            .effects
+            .lock()
+            .expect("lock is not poisoned")
+            .is_empty()
     }
 
     /// Returns the counters and resets the maximum lateness.
@@ -133,14 +137,14 @@ impl Control {
     /// Starts copying UDP datagrams between nodes and clients to the returned channel.
     pub(crate) fn tap(&self) -> Receiver<Datagram> {
         let (sender, receiver) = sync_channel(TAPPED_MAX);
-        *self.0.tap.lock().expect("no holder panics") = Some(sender);
+        *self.0.tap.lock().expect("lock is not poisoned") = Some(sender);
         self.0.version.fetch_add(1, Ordering::Release);
         receiver
     }
 
     /// Stops the tap and closes its channel.
     pub(crate) fn untap(&self) {
-        *self.0.tap.lock().expect("no holder panics") = None;
+        *self.0.tap.lock().expect("lock is not poisoned") = None;
         self.0.version.fetch_add(1, Ordering::Release);
     }
 }
@@ -150,7 +154,7 @@ impl Emulator {
     ///
     /// # Errors
     /// Fails if a device or the thread cannot be created.
-    pub(crate) fn start(namespaces: &[(String, Vec<End>)], seed: u64) -> Result<Self> {
+    pub(crate) fn start(namespaces: &[(String, Vec<Host>)], seed: u64) -> Result<Self> {
         let shared = Arc::new(Shared {
             effects: Mutex::default(),
             version: AtomicU64::new(1),
@@ -165,7 +169,7 @@ impl Emulator {
             .name("emulator".to_owned())
             .spawn(move || match Router::new(&namespaces, seed, own) {
                 Ok(mut router) => {
-                    let _ = started.send(Ok(tun::go_first()));
+                    let _ = started.send(Ok(tun::set_realtime_priority()));
                     router.run();
                 }
                 Err(failure) => drop(started.send(Err(failure))),
@@ -175,7 +179,9 @@ impl Emulator {
             .map_err(|_| anyhow!("the emulator's thread panicked"))?
             .context("the emulator")?;
         if !is_realtime {
-            crate::say("the emulator has no real-time priority: timing on a busy machine is rough");
+            crate::print_line(
+                "the emulator has no real-time priority: timing on a busy machine is rough",
+            );
         }
         Ok(Self {
             shared,
@@ -216,10 +222,10 @@ struct Router {
     tuns: Vec<Tun>,
     /// Device of each address.
     device: [Option<u8>; 256],
-    links: BTreeMap<(End, End), Link>,
+    links: BTreeMap<(Host, Host), Link>,
     version: u64,
     tap: Option<SyncSender<Datagram>>,
-    chance: Chance,
+    rng: Rng,
     delayed: BinaryHeap<Delayed>,
     sequence: u64,
     packets: Vec<Vec<u8>>,
@@ -227,14 +233,14 @@ struct Router {
 }
 
 impl Router {
-    fn new(namespaces: &[(String, Vec<End>)], seed: u64, shared: Arc<Shared>) -> Result<Self> {
+    fn new(namespaces: &[(String, Vec<Host>)], seed: u64, shared: Arc<Shared>) -> Result<Self> {
         let mut device = [None; 256];
         let mut tuns = Vec::new();
-        for (index, (namespace, ends)) in namespaces.iter().enumerate() {
-            let addresses: Vec<Ipv4Addr> = ends.iter().map(|end| end.address()).collect();
+        for (index, (namespace, hosts)) in namespaces.iter().enumerate() {
+            let addresses: Vec<Ipv4Addr> = hosts.iter().map(|host| host.address()).collect();
             tuns.push(Tun::open(namespace, &addresses)?);
-            for end in ends {
-                device[usize::from(end.0)] = Some(u8::try_from(index)?);
+            for host in hosts {
+                device[usize::from(host.0)] = Some(u8::try_from(index)?);
             }
         }
         Ok(Self {
@@ -244,7 +250,7 @@ impl Router {
             links: BTreeMap::new(),
             version: 0,
             tap: None,
-            chance: Chance(seed),
+            rng: Rng(seed),
             delayed: BinaryHeap::new(),
             sequence: 0,
             packets: Vec::new(),
@@ -290,7 +296,7 @@ impl Router {
             return;
         }
         self.version = version;
-        let effects = self.shared.effects.lock().expect("no holder panics");
+        let effects = self.shared.effects.lock().expect("lock is not poisoned");
         let wanted = effects.links();
         drop(effects);
         self.links.retain(|pair, _| wanted.contains_key(pair));
@@ -298,7 +304,7 @@ impl Router {
             self.links.entry(pair).or_default().impairment = impairment;
         }
         self.tap
-            .clone_from(&self.shared.tap.lock().expect("no holder panics"));
+            .clone_from(&self.shared.tap.lock().expect("lock is not poisoned"));
     }
 
     fn deliver_due(&mut self, now: u64) {
@@ -316,7 +322,7 @@ impl Router {
 
     /// Routes one packet and applies its link's impairment.
     fn route(&mut self, packet: &mut [u8]) {
-        let Some((from, to)) = ends(packet) else {
+        let Some((from, to)) = hosts(packet) else {
             return;
         };
         let Some(device) = self.device[usize::from(to.0)].map(usize::from) else {
@@ -339,7 +345,7 @@ impl Router {
             count(&counters.cut);
             return;
         }
-        if self.chance.hits(fault.loss) {
+        if self.rng.hits(fault.loss) {
             count(&counters.lost);
             return;
         }
@@ -358,22 +364,22 @@ impl Router {
         }
         due += fault.delay_ns;
         if fault.jitter_ns > 0 {
-            let shift = self.chance.bell() * fault.jitter_ns as f64;
+            let shift = self.rng.bell() * fault.jitter_ns as f64;
             due = due.saturating_add_signed(shift as i64).max(now);
         }
-        if self.chance.hits(fault.reorder) {
+        if self.rng.hits(fault.reorder) {
             count(&counters.reordered);
             due = now;
         } else {
             due = due.max(link.last_due);
             link.last_due = due;
         }
-        if self.chance.hits(fault.corrupt) && packet.len() > 28 {
+        if self.rng.hits(fault.corrupt) && packet.len() > 28 {
             count(&counters.corrupted);
-            let at = 28 + self.chance.below(packet.len() as u64 - 28) as usize;
-            packet[at] ^= 1 << self.chance.below(8);
+            let at = 28 + self.rng.below(packet.len() as u64 - 28) as usize;
+            packet[at] ^= 1 << self.rng.below(8);
         }
-        let copies = if self.chance.hits(fault.duplicate) {
+        let copies = if self.rng.hits(fault.duplicate) {
             count(&counters.duplicated);
             2
         } else {
@@ -406,11 +412,11 @@ impl Router {
 
     /// Copies a UDP datagram to the tap if it is between a node and a client with a dedicated
     /// address.
-    fn copy(&self, from: End, to: End, packet: &[u8]) {
+    fn copy(&self, from: Host, to: Host, packet: &[u8]) {
         let Some(tap) = &self.tap else {
             return;
         };
-        let node = match (from.is_alone(), to.is_alone()) {
+        let node = match (from.is_dedicated_client(), to.is_dedicated_client()) {
             (true, false) => to,
             (false, true) => from,
             _ => return,
@@ -427,17 +433,17 @@ impl Router {
 }
 
 /// Returns the source and destination of an IPv4 packet within 10.79.0.0/24.
-fn ends(packet: &[u8]) -> Option<(End, End)> {
+fn hosts(packet: &[u8]) -> Option<(Host, Host)> {
     let ours = |at: usize| {
         packet
             .get(at..at + 4)
             .filter(|bytes| bytes[..3] == [10, 79, 0])
     };
     (packet.first()? >> 4 == 4).then_some(())?;
-    Some((End(ours(12)?[3]), End(ours(16)?[3])))
+    Some((Host(ours(12)?[3]), Host(ours(16)?[3])))
 }
 
-fn datagram(packet: &[u8], node: End) -> Option<Datagram> {
+fn datagram(packet: &[u8], node: Host) -> Option<Datagram> {
     let header = usize::from(packet[0] & 15) * 4;
     let udp = packet.get(header..).filter(|_| packet[9] == 17)?;
     if udp.len() < 8 {
@@ -448,7 +454,7 @@ fn datagram(packet: &[u8], node: End) -> Option<Datagram> {
     let number = |at: usize| u16::from_be_bytes([udp[at], udp[at + 1]]);
     Some(Datagram {
         at: now_ms() / 1e3,
-        hardware: Hardware([2, 0, 0, 0, 0, node.0]),
+        mac: MacAddress([2, 0, 0, 0, 0, node.0]),
         from: SocketAddrV4::new(address(12), number(0)),
         to: SocketAddrV4::new(address(16), number(2)),
         length: usize::from(number(4)).saturating_sub(8),
@@ -461,9 +467,9 @@ fn now_ns() -> u64 {
 }
 
 /// A seeded random generator (SplitMix64).
-pub(crate) struct Chance(pub(crate) u64);
+pub(crate) struct Rng(pub(crate) u64);
 
-impl Chance {
+impl Rng {
     /// Returns the next random number.
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -479,18 +485,18 @@ impl Chance {
     }
 
     /// Returns a uniform number in `0.0..1.0`.
-    pub(crate) fn share(&mut self) -> f64 {
+    pub(crate) fn uniform(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
     /// Returns true with the given probability.
     pub(crate) fn hits(&mut self, probability: f64) -> bool {
-        probability > 0.0 && self.share() < probability
+        probability > 0.0 && self.uniform() < probability
     }
 
     /// Returns a roughly normal number in `-1.0..1.0`.
     fn bell(&mut self) -> f64 {
-        (self.share() + self.share() + self.share() + self.share() - 2.0) / 2.0
+        (self.uniform() + self.uniform() + self.uniform() + self.uniform() - 2.0) / 2.0
     }
 
     /// Returns a random element.
@@ -511,25 +517,25 @@ mod tests {
         packet[12..16].copy_from_slice(&[10, 79, 0, 1]);
         packet[16..20].copy_from_slice(&[10, 79, 0, 101]);
         packet[20..28].copy_from_slice(&[0x1e, 0xca, 0, 80, 0, 20, 0, 0]);
-        assert_eq!(ends(&packet), Some((End(1), End(101))));
-        let datagram = datagram(&packet, End(1)).expect("UDP");
+        assert_eq!(hosts(&packet), Some((Host(1), Host(101))));
+        let datagram = datagram(&packet, Host(1)).expect("UDP");
         assert_eq!(datagram.from.to_string(), "10.79.0.1:7882");
         assert_eq!((datagram.to.port(), datagram.length), (80, 12));
         packet[17] = 80;
-        assert_eq!(ends(&packet), None);
-        assert_eq!(ends(&packet[..15]), None);
+        assert_eq!(hosts(&packet), None);
+        assert_eq!(hosts(&packet[..15]), None);
     }
 
     #[test]
     fn rng_is_deterministic_for_a_seed() {
         let draw = |seed| {
-            let mut chance = Chance(seed);
-            (0..100).map(|_| chance.next()).collect::<Vec<_>>()
+            let mut rng = Rng(seed);
+            (0..100).map(|_| rng.next()).collect::<Vec<_>>()
         };
         assert_eq!(draw(1), draw(1));
         assert_ne!(draw(1), draw(2));
-        let mut chance = Chance(3);
-        let hits = (0..10_000).filter(|_| chance.hits(0.05)).count();
+        let mut rng = Rng(3);
+        let hits = (0..10_000).filter(|_| rng.hits(0.05)).count();
         assert!((400..600).contains(&hits), "{hits}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::End;
+use super::Host;
 
 /// The faults applied to one direction of a link.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
@@ -68,10 +68,10 @@ impl Impairment {
 }
 
 /// Directed links, as (source, destination).
-pub(crate) type Pairs = Vec<(End, End)>;
+pub(crate) type Pairs = Vec<(Host, Host)>;
 
 /// Both directions between each of `some` and each of `others`.
-pub(crate) fn between(some: &[End], others: &[End]) -> Pairs {
+pub(crate) fn between(some: &[Host], others: &[Host]) -> Pairs {
     let pairs = some
         .iter()
         .flat_map(|one| others.iter().map(move |other| (*one, *other)));
@@ -107,8 +107,8 @@ impl Effects {
     }
 
     /// Returns the combined impairment of each link.
-    pub(crate) fn links(&self) -> BTreeMap<(End, End), Impairment> {
-        let mut links: BTreeMap<(End, End), Impairment> = BTreeMap::new();
+    pub(crate) fn links(&self) -> BTreeMap<(Host, Host), Impairment> {
+        let mut links: BTreeMap<(Host, Host), Impairment> = BTreeMap::new();
         for (pairs, impairment) in self.effects.values() {
             for pair in pairs {
                 let link = links.entry(*pair).or_default();
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn overlapping_impairments_combine_and_are_removed_independently() {
-        let (a, b, c) = (End(1), End(2), End(3));
+        let (a, b, c) = (Host(1), Host(2), Host(3));
         let mut effects = Effects::default();
         let delay = Impairment {
             delay_ns: 50,

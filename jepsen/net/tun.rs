@@ -160,7 +160,7 @@ pub(crate) fn wait(polled: &mut [libc::pollfd], nanoseconds: u64) {
 /// Gives the calling thread real-time priority and minimal timer slack. Returns false if that is
 /// not permitted.
 #[expect(unsafe_code, reason = "scheduling has no safe wrapper")]
-pub(crate) fn go_first() -> bool {
+pub(crate) fn set_realtime_priority() -> bool {
     const PRIORITY: libc::c_int = 20;
     // SAFETY: plain system calls on the calling thread; the parameter lives across the call.
     unsafe {

@@ -1,8 +1,8 @@
-// Porcupine as an independent judge of a history that `chaos` has written.
+// Command porcupine is an independent linearizability checker for `chaos` histories.
 //
-// Reads JSON lines in Jepsen's shape, takes the operations `read` and `write` apart by key, and asks Porcupine
-// whether each key is a linearizable register. It shares no code with the judges in Rust and does not look at versions.
-// Exit code 0: all keys are; 1: one is not; 2: the history could not be read, or a key was not decided.
+// It reads Jepsen-style JSON lines, groups the `read` and `write` operations by key, and checks
+// whether each key is a linearizable register. It shares no code with the Rust checkers and ignores versions.
+// Exit code 0: linearizable; 1: not linearizable; 2: unreadable history or undecided key.
 package main
 
 import (
@@ -52,8 +52,8 @@ func register() porcupine.Model {
 	}
 }
 
-// operations takes a history apart by key. A write without an answer may take effect at any later time; what failed,
-// and a read without an answer, says nothing.
+// operations groups a history by key. A write without a response may take effect at any later time.
+// Failed operations and reads without a response are skipped.
 func operations(path string) (map[string][]porcupine.Operation, error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -93,7 +93,7 @@ func operations(path string) (map[string][]porcupine.Operation, error) {
 		}
 		begin, known := open[next.Process]
 		if !known {
-			return nil, fmt.Errorf("line %d ends what never began", number)
+			return nil, fmt.Errorf("line %d: completion without an invocation", number)
 		}
 		delete(open, next.Process)
 		switch {
@@ -112,8 +112,8 @@ func operations(path string) (map[string][]porcupine.Operation, error) {
 }
 
 func main() {
-	keysMax := flag.Int("keys", 60, "how many keys to judge, spread over all")
-	timeout := flag.Duration("timeout", 10*time.Second, "how long one key may take")
+	keysMax := flag.Int("keys", 60, "number of keys to check, sampled evenly")
+	timeout := flag.Duration("timeout", 10*time.Second, "timeout per key")
 	flag.Parse()
 	if flag.NArg() != 1 {
 		fmt.Fprintln(os.Stderr, "porcupine [-keys N] [-timeout T] history.jsonl")
@@ -133,10 +133,10 @@ func main() {
 	if *keysMax > 0 && len(names) > *keysMax {
 		step = (len(names) + *keysMax - 1) / *keysMax
 	}
-	judged, total, code := 0, 0, 0
+	checked, total, code := 0, 0, 0
 	for at := 0; at < len(names); at += step {
 		name := names[at]
-		judged++
+		checked++
 		total += len(keys[name])
 		switch porcupine.CheckOperationsTimeout(register(), keys[name], *timeout) {
 		case porcupine.Illegal:
@@ -149,12 +149,12 @@ func main() {
 			}
 		}
 	}
-	if code == 2 || judged == 0 {
-		fmt.Printf("undecided: %d keys judged\n", judged)
+	if code == 2 || checked == 0 {
+		fmt.Printf("undecided: %d keys checked\n", checked)
 		os.Exit(2)
 	}
 	if code == 0 {
-		fmt.Printf("linearizable: %d operations on %d keys\n", total, judged)
+		fmt.Printf("linearizable: %d operations on %d keys\n", total, checked)
 	}
 	os.Exit(code)
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-const sound = `{"index":0,"time":1,"process":"0","type":"invoke","f":"write","key":"a","value":"x","node":1}
+const historyTemplate = `{"index":0,"time":1,"process":"0","type":"invoke","f":"write","key":"a","value":"x","node":1}
 {"index":1,"time":2,"process":"0","type":"ok","f":"write","key":"a","value":"x","node":1}
 {"index":2,"time":3,"process":"1","type":"invoke","f":"write","key":"a","value":"y","node":1}
 {"index":3,"time":4,"process":"1","type":"info","f":"write","key":"a","value":"y","node":1}
@@ -16,10 +16,10 @@ const sound = `{"index":0,"time":1,"process":"0","type":"invoke","f":"write","ke
 {"index":5,"time":6,"process":"2","type":"ok","f":"read","key":"a","value":"%","node":1}
 `
 
-func judge(t *testing.T, read string) bool {
+func isLinearizable(t *testing.T, read string) bool {
 	t.Helper()
 	text := ""
-	for _, c := range sound {
+	for _, c := range historyTemplate {
 		if c == '%' {
 			text += read
 		} else {
@@ -38,13 +38,13 @@ func judge(t *testing.T, read string) bool {
 }
 
 func TestUnknownWriteMayOrMayNotHappen(t *testing.T) {
-	if !judge(t, "x") || !judge(t, "y") {
+	if !isLinearizable(t, "x") || !isLinearizable(t, "y") {
 		t.Fatal("both values may be read")
 	}
 }
 
-func TestStaleReadIsFound(t *testing.T) {
-	if judge(t, "z") || judge(t, "") {
+func TestDetectsStaleOrPhantomRead(t *testing.T) {
+	if isLinearizable(t, "z") || isLinearizable(t, "") {
 		t.Fatal("value was never written, or it was overwritten")
 	}
 }

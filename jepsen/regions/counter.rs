@@ -8,14 +8,14 @@ use serde_json::json;
 use testkit::room_service::call;
 use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 
-use crate::api::{Answer, Api};
+use crate::api::{Api, CallOutcome};
 use crate::clock::{Ms, now_ms};
 
 /// How long the writer runs before a fault.
 const WARM_UP: Duration = Duration::from_millis(1500);
 
 /// The running writer.
-pub(super) struct Ledger {
+pub(super) struct CounterWriter {
     /// The writer ends when this is dropped.
     _alive: Arc<()>,
     writer: JoinHandle<Acknowledged>,
@@ -27,7 +27,7 @@ pub(super) struct Acknowledged {
     writes: Vec<(u64, Ms)>,
 }
 
-impl Ledger {
+impl CounterWriter {
     /// Creates a room at `url`, starts the writer, and returns after the warm-up.
     pub(super) async fn start(url: &str, round: usize) -> Result<Self> {
         let room = format!("counter-{round}");
@@ -38,7 +38,7 @@ impl Ledger {
             let mut writes = Vec::new();
             for number in (1_u64..).take_while(|_| alive.strong_count() > 0) {
                 let body = json!({ "room": room, "metadata": number.to_string() });
-                if let Answer::Done(_) = api.call("UpdateRoomMetadata", &room, &body) {
+                if let CallOutcome::Done(_) = api.call("UpdateRoomMetadata", &room, &body) {
                     writes.push((number, now_ms()));
                 }
                 std::thread::sleep(Duration::from_millis(20));

@@ -13,10 +13,10 @@ use testkit::cluster::Cluster;
 use testkit::token;
 use tokio::time::sleep;
 
-use super::{TARGET_NODES, NODES, ONE_WAY, Wan};
-use crate::failover::judge::Spread;
+use super::{NODES, ONE_WAY, TARGET_NODES, Wan};
+use crate::failover::checker::Percentiles;
 use crate::lab::{self, Names};
-use crate::{Verdict, say};
+use crate::{Verdict, print_line};
 
 const PACKET_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -33,7 +33,7 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(options: Options) -> Result<Verdict> {
     let Some(names) = options.lab.map(Names) else {
-        return lab::play_apart(NODES, 0).await;
+        return lab::reexec_emulated(NODES, 0).await;
     };
     let (_wan, cluster) = Wan::start(names, 0)?;
     let duration = Duration::from_secs(options.seconds.into());
@@ -41,7 +41,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     sleep(duration).await;
     let idle =
         (processor_time(&cluster)? - before).div_duration_f64(duration) * 100.0 / NODES as f64;
-    say(&format!(
+    print_line(&format!(
         "\nAn idle node, of nine in three regions, takes {idle:.2} % of a core.\n"
     ));
 
@@ -67,7 +67,9 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         .find(|route| route["from"] == 1)
         .context("no route leaves the region")?["to"];
 
-    say("| listener | network | added, median | added, p99 | packets |\n|---|---|---|---|---|");
+    print_line(
+        "| listener | network | added, median | added, p99 | packets |\n|---|---|---|---|---|",
+    );
     for (node, mut listener) in listeners {
         let (place, network) = match node {
             1 => ("on the publisher's node", Duration::ZERO),
@@ -80,19 +82,19 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
             let took = packet.at - *sent.get(number as usize)?;
             Some((took.as_secs_f64() - network.as_secs_f64()) * 1e3)
         });
-        let added = Spread::of(added).context("no packet arrived")?;
+        let added = Percentiles::of(added).context("no packet arrived")?;
         ensure!(
             added.n > sent.len() / 2,
             "only {} of {} packets arrived",
             added.n,
             sent.len()
         );
-        say(&format!(
+        print_line(&format!(
             "| {place} | {network:?} | {:.2} ms | {:.2} ms | {} |",
             added.p50, added.p99, added.n
         ));
     }
-    Ok(Verdict::Told(Some(0)))
+    Ok(Verdict::Exit(Some(0)))
 }
 
 async fn connect(cluster: &Cluster, node: u64, identity: &str) -> Result<Client> {

@@ -10,8 +10,8 @@ use serde::Serialize;
 use super::Fault;
 use crate::clock::Ms;
 use crate::failover::agents::{Kind, Media};
-use crate::failover::judge::{Judgement, Path as Route, Spread};
-use crate::say;
+use crate::failover::checker::{Analysis, Path as Route, Percentiles};
+use crate::print_line;
 
 /// Messages that a region accepted within this time before its failure may be lost.
 const LOSS_WINDOW: Ms = 300.0;
@@ -24,15 +24,15 @@ pub(super) struct Round {
     /// observer.
     time_to_media_ms: Vec<(Kind, Media, Ms)>,
     pub(super) violations: Vec<String>,
-    judgement: Judgement,
+    analysis: Analysis,
 }
 
 impl Round {
-    pub(super) fn of(fault: Fault, judgement: Judgement) -> Self {
+    pub(super) fn of(fault: Fault, analysis: Analysis) -> Self {
         let mut time_to_media_ms = Vec::new();
-        for client in &judgement.returns {
+        for client in &analysis.reconnections {
             for media in Media::ALL {
-                let gaps = judgement.gaps.iter().filter(|gap| {
+                let gaps = analysis.gaps.iter().filter(|gap| {
                     gap.media == media
                         && matches!(gap.path, Route::HitToOthers | Route::OthersToHit)
                         && [&gap.from, &gap.to].contains(&&client.identity)
@@ -40,8 +40,8 @@ impl Round {
                 // A region that is still running forwards media until the client moves, so the
                 // whole gap counts.
                 let times = gaps.filter_map(|gap| {
-                    let before_arrival = (client.knocked_ms? - gap.begins_ms).max(0.0);
-                    Some((gap.ms + media.cadence_ms() - before_arrival).max(0.0))
+                    let before_arrival = (client.first_attempt_ms? - gap.begins_ms).max(0.0);
+                    Some((gap.ms + media.interval_ms() - before_arrival).max(0.0))
                 });
                 time_to_media_ms.extend(times.reduce(Ms::max).map(|ms| (client.kind, media, ms)));
             }
@@ -49,8 +49,8 @@ impl Round {
         Self {
             fault,
             time_to_media_ms,
-            violations: violations(fault, &judgement),
-            judgement,
+            violations: violations(fault, &analysis),
+            analysis,
         }
     }
 
@@ -60,12 +60,12 @@ impl Round {
             .map(|(kind, media, ms)| format!("{} {media:?} {ms:.0}", kind.name()))
             .collect();
         let longest = self
-            .judgement
+            .analysis
             .gaps
             .iter()
             .map(|gap| gap.ms)
             .fold(0.0, Ms::max);
-        let counts = &self.judgement.counts;
+        let counts = &self.analysis.counts;
         format!(
             "{:?}: ms to media [{}], longest gap {longest:.0} ms, {} new joins, {} messages lost; violated: {:?}",
             self.fault,
@@ -77,10 +77,10 @@ impl Round {
     }
 }
 
-fn violations(fault: Fault, judgement: &Judgement) -> Vec<String> {
+fn violations(fault: Fault, analysis: &Analysis) -> Vec<String> {
     let client = |identity: &String| {
-        judgement
-            .returns
+        analysis
+            .reconnections
             .iter()
             .find(|client| client.identity == *identity)
     };
@@ -89,7 +89,7 @@ fn violations(fault: Fault, judgement: &Judgement) -> Vec<String> {
     let rejoined = |identity: &String| client(identity).is_some_and(|client| client.joins > 0);
     let is_loss = matches!(fault, Fault::Kill | Fault::KillLate | Fault::Cut);
     let mut found = Vec::new();
-    for (identity, event) in &judgement.events {
+    for (identity, event) in &analysis.events {
         let is_of_others = [
             "participant_connected",
             "participant_disconnected",
@@ -100,12 +100,12 @@ fn violations(fault: Fault, judgement: &Judgement) -> Vec<String> {
             found.push(format!("{identity} saw {} of {:?}", event.name, event.who));
         }
     }
-    let lost = judgement.lost.iter().filter(|lost| {
+    let lost = analysis.lost.iter().filter(|lost| {
         let is_in_window =
             is_loss && client(&lost.from).is_some() && (-LOSS_WINDOW..=0.0).contains(&lost.sent_ms);
         !is_in_window && !rejoined(&lost.from) && !rejoined(&lost.to)
     });
-    let counts = &judgement.counts;
+    let counts = &analysis.counts;
     for (count, what) in [
         (counts.participants_lost, "participants lost"),
         (counts.tracks_lost, "tracks lost"),
@@ -125,7 +125,7 @@ fn violations(fault: Fault, judgement: &Judgement) -> Vec<String> {
 }
 
 /// Writes the rounds as JSON and prints a summary table. Returns the violations.
-pub(super) fn conclude(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
+pub(super) fn finish(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
     if let Some(folder) = file.parent() {
         std::fs::create_dir_all(folder)?;
     }
@@ -143,12 +143,12 @@ pub(super) fn conclude(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
                 .map(|what| format!("round {number}, {:?}: {what}", round.fault)),
         );
     }
-    say(
+    print_line(
         "\n| fault | SDK | rounds | audio, median | audio, worst | video, median | video, worst |\n|---|---|---|---|---|---|---|",
     );
     for ((fault, kind), times) in rows {
-        if let [Some(audio), Some(video)] = times.map(Spread::of) {
-            say(&format!(
+        if let [Some(audio), Some(video)] = times.map(Percentiles::of) {
+            print_line(&format!(
                 "| {fault:?} | {} | {} | {:.0} ms | {:.0} ms | {:.0} ms | {:.0} ms |",
                 kind.name(),
                 audio.n,

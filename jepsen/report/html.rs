@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 
 use super::table;
 use crate::Verdict;
-use crate::check::Opinion;
+use crate::check::CheckResult;
 use crate::history::Kind;
-use crate::run::conduct::Outcome;
+use crate::run::executor::Outcome;
 use crate::run::timeline::{Fault, Outcome as Installation};
 
 /// Pixels per second on the timeline.
@@ -49,14 +49,14 @@ svg text { font: 11px system-ui, sans-serif; fill: var(--dim); } svg .name { fil
 pub(crate) fn of(outcome: &Outcome) -> String {
     let plan = &outcome.plan;
     let (class, word) = match outcome.verdict() {
-        Verdict::Holds => ("good", "all checks passed"),
+        Verdict::Passed => ("good", "all checks passed"),
         Verdict::Violated(_) => ("bad", "violated"),
         _ => ("doubt", "inconclusive"),
     };
     let mut page = format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
          <title>{name}: {word}</title><style>{STYLE}</style><h1>{name} <span class=\"verdict {class}\">{word}</span></h1>\
-         <p class=sub>seed {}, {} nodes, {} faults, {:.0} s, {:.0} operations a second before the first fault, \
+         <p class=sub>seed {}, {} nodes, {} faults, {:.0} s, {:.0} operations per second before the first fault, \
          {} sessions resumed, {} rejoined</p>",
         plan.seed,
         plan.nodes,
@@ -67,7 +67,7 @@ pub(crate) fn of(outcome: &Outcome) -> String {
         outcome.rejoins,
         name = escaped(&plan.name),
     );
-    violations(&mut page, &outcome.opinions);
+    violations(&mut page, &outcome.results);
     page.push_str("<h2>Timeline</h2><p class=legend>");
     for (colour, name) in [
         ("var(--ok)", "acknowledged"),
@@ -75,7 +75,7 @@ pub(crate) fn of(outcome: &Outcome) -> String {
         ("var(--fail)", "refused"),
         ("var(--bad)", "fault"),
         ("var(--doubt)", "recovering"),
-        ("var(--media)", "media silent"),
+        ("var(--media)", "media gap"),
     ] {
         let _ = write!(
             page,
@@ -86,7 +86,7 @@ pub(crate) fn of(outcome: &Outcome) -> String {
     timeline(&mut page, outcome);
     page.push_str("</div>");
     statistics(&mut page, outcome);
-    judges(&mut page, &outcome.opinions);
+    checkers(&mut page, &outcome.results);
     faults(&mut page, outcome);
     page.push_str("</html>");
     page
@@ -99,20 +99,20 @@ fn escaped(text: &str) -> String {
         .replace('"', "&quot;")
 }
 
-fn violations(page: &mut String, opinions: &[Opinion]) {
-    let paragraph = |page: &mut String, class: &str, judge: &str, what: &String| {
+fn violations(page: &mut String, results: &[CheckResult]) {
+    let paragraph = |page: &mut String, class: &str, checker: &str, what: &String| {
         let _ = write!(
             page,
-            "<p class={class}><b>{judge}</b>: {}</p>",
+            "<p class={class}><b>{checker}</b>: {}</p>",
             escaped(what)
         );
     };
-    for opinion in opinions {
-        for what in &opinion.violations {
-            paragraph(page, "v", opinion.judge, what);
+    for result in results {
+        for what in &result.violations {
+            paragraph(page, "v", result.checker, what);
         }
-        for what in &opinion.undecided {
-            paragraph(page, "u", opinion.judge, what);
+        for what in &result.undecided {
+            paragraph(page, "u", result.checker, what);
         }
     }
 }
@@ -164,16 +164,16 @@ fn timeline(page: &mut String, outcome: &Outcome) {
                 fault.healed,
                 y(lane),
                 "var(--bad)",
-                &fault.told,
+                &fault.description,
             );
-            let told = format!("recovering after {}", fault.told);
+            let description = format!("recovering after {}", fault.description);
             bar(
                 page,
                 fault.healed,
                 fault.recovered,
                 y(lane),
                 "var(--doubt)",
-                &told,
+                &description,
             );
         }
     }
@@ -183,21 +183,28 @@ fn timeline(page: &mut String, outcome: &Outcome) {
         for pair in probe.stream.arrivals.windows(2) {
             let silence = pair[1].at.saturating_sub(pair[0].at) as f64 / 1e6;
             if silence >= SILENCE_MIN_MS {
-                let told = format!("silent for {silence:.0} ms");
-                bar(page, pair[0].at, pair[1].at, y(lane), "var(--media)", &told);
+                let description = format!("silent for {silence:.0} ms");
+                bar(
+                    page,
+                    pair[0].at,
+                    pair[1].at,
+                    y(lane),
+                    "var(--media)",
+                    &description,
+                );
             }
         }
     }
     page.push_str("</svg>");
 }
 
-fn bar(page: &mut String, from: u64, to: u64, y: f64, colour: &str, told: &str) {
+fn bar(page: &mut String, from: u64, to: u64, y: f64, colour: &str, description: &str) {
     let width = (x(to) - x(from)).max(1.5);
     let _ = write!(
         page,
         "<rect x={:.1} y={y:.0} width={width:.1} height={LANE} rx=2 fill=\"{colour}\" opacity=0.85><title>{}</title></rect>",
         x(from),
-        escaped(told)
+        escaped(description)
     );
 }
 
@@ -262,10 +269,13 @@ fn chart(page: &mut String, outcome: &Outcome, end: u64) {
 fn statistics(page: &mut String, outcome: &Outcome) {
     page.push_str(
         "<h2>Statistics</h2><div class=scroll><table><tr><th>fault<th class=n>n<th class=n>no write acknowledged, ms\
-         <th class=n>whole again after, ms<th class=n>media silent, ms<th class=n>violations in its runs",
+         <th class=n>recovery time, ms<th class=n>media gap, ms<th class=n>violations in its runs",
     );
-    let spread = |spread: crate::run::timeline::Spread| {
-        format!("{:.0} / {:.0} / {:.0}", spread.p50, spread.p99, spread.max)
+    let percentiles = |percentiles: crate::run::timeline::Percentiles| {
+        format!(
+            "{:.0} / {:.0} / {:.0}",
+            percentiles.p50, percentiles.p99, percentiles.max
+        )
     };
     for row in table::rows(&[outcome]) {
         let _ = match &row.missing {
@@ -280,9 +290,9 @@ fn statistics(page: &mut String, outcome: &Outcome) {
                 "<tr><td>{}<td class=n>{}<td class=n>{}<td class=n>{}<td class=n>{}<td class=n>{}",
                 row.fault,
                 row.n,
-                spread(row.unavailable),
-                spread(row.recovery),
-                spread(row.media),
+                percentiles(row.unavailable),
+                percentiles(row.recovery),
+                percentiles(row.media),
                 row.violations
             ),
         };
@@ -290,19 +300,19 @@ fn statistics(page: &mut String, outcome: &Outcome) {
     page.push_str("</table></div><p class=sub>p50 / p99 / max</p>");
 }
 
-fn judges(page: &mut String, opinions: &[Opinion]) {
+fn checkers(page: &mut String, results: &[CheckResult]) {
     page.push_str("<h2>Checkers</h2><div class=scroll><table><tr><th>checker<th>result<th>checked");
-    for opinion in opinions {
-        let (class, status) = match (opinion.count, opinion.undecided.len()) {
-            (0, 0) => ("h", "holds".to_owned()),
+    for result in results {
+        let (class, status) = match (result.count, result.undecided.len()) {
+            (0, 0) => ("h", "passed".to_owned()),
             (0, _) => ("u", "undecided".to_owned()),
             (count, _) => ("v", format!("{count} violations")),
         };
         let _ = write!(
             page,
             "<tr><td>{}<td class={class}>{status}<td>{}",
-            opinion.judge,
-            escaped(&opinion.looked_at)
+            result.checker,
+            escaped(&result.summary)
         );
     }
     page.push_str("</table></div>");
@@ -310,14 +320,14 @@ fn judges(page: &mut String, opinions: &[Opinion]) {
 
 fn faults(page: &mut String, outcome: &Outcome) {
     page.push_str(
-        "<h2>Faults</h2><div class=scroll><table><tr><th>at<th>what<th>for<th>whole again after<th>remarks",
+        "<h2>Faults</h2><div class=scroll><table><tr><th>at<th>what<th>for<th>recovery time<th>remarks",
     );
     for fault in &outcome.faults {
         let _ = write!(
             page,
             "<tr><td class=n>{:.1} s<td>{}<td class=n>{:.2} s<td class=n>{:.2} s<td>{}",
             fault.at as f64 / 1e9,
-            escaped(&fault.told),
+            escaped(&fault.description),
             fault.healed.saturating_sub(fault.at) as f64 / 1e9,
             fault.recovered.saturating_sub(fault.healed) as f64 / 1e9,
             escaped(&remarks(fault))
@@ -344,7 +354,7 @@ fn remarks(fault: &Fault) -> String {
     match &fault.outcome {
         Installation::Installed => {}
         Installation::Missing(why) => remarks.push(format!("not covered: {why}")),
-        Installation::Indeterminate(why) => remarks.push(format!("perhaps in force: {why}")),
+        Installation::Indeterminate(why) => remarks.push(format!("injection unconfirmed: {why}")),
     }
     remarks.join("; ")
 }

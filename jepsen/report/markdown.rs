@@ -3,14 +3,14 @@
 use std::fmt::Write as _;
 
 use super::table;
-use crate::run::conduct::Outcome;
+use crate::run::executor::Outcome;
 use crate::run::timeline::Outcome as Installation;
 
 /// Renders the Markdown report.
 pub(crate) fn of(outcome: &Outcome) -> String {
     let plan = &outcome.plan;
     let mut text = format!(
-        "# Run {}\n\nSeed {}, {} nodes, {} faults planned, {:.0} s; {:.0} operations a second before the first \
+        "# Run {}\n\nSeed {}, {} nodes, {} faults planned, {:.0} s; {:.0} operations per second before the first \
          fault. Reproduce with `chaos run --plan plan.json`.\n\n",
         plan.name,
         plan.seed,
@@ -21,37 +21,39 @@ pub(crate) fn of(outcome: &Outcome) -> String {
     );
     text.push_str(&table::markdown(&table::rows(&[outcome])));
     text.push_str("\n| checker | checked | violations | undecided |\n|---|---|---|---|\n");
-    for opinion in &outcome.opinions {
+    for result in &outcome.results {
         let _ = writeln!(
             text,
             "| {} | {} | {} | {} |",
-            opinion.judge,
-            opinion.looked_at,
-            opinion.count,
-            opinion.undecided.len()
+            result.checker,
+            result.summary,
+            result.count,
+            result.undecided.len()
         );
     }
-    for opinion in &outcome.opinions {
-        for violation in &opinion.violations {
-            let _ = writeln!(text, "\n- **violated** ({}): {violation}", opinion.judge);
+    for result in &outcome.results {
+        for violation in &result.violations {
+            let _ = writeln!(text, "\n- **violated** ({}): {violation}", result.checker);
         }
-        for undecided in &opinion.undecided {
-            let _ = writeln!(text, "\n- undecided ({}): {undecided}", opinion.judge);
+        for undecided in &result.undecided {
+            let _ = writeln!(text, "\n- undecided ({}): {undecided}", result.checker);
         }
     }
-    text.push_str("\n| fault | for, s | whole again after, s | remarks |\n|---|---|---|---|\n");
+    text.push_str("\n| fault | for, s | recovery time, s | remarks |\n|---|---|---|---|\n");
     for fault in &outcome.faults {
         let seconds = |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e9;
         let mut remarks = fault.remarks.clone();
         match &fault.outcome {
             Installation::Installed => {}
             Installation::Missing(why) => remarks.push(format!("not covered: {why}")),
-            Installation::Indeterminate(why) => remarks.push(format!("perhaps in force: {why}")),
+            Installation::Indeterminate(why) => {
+                remarks.push(format!("injection unconfirmed: {why}"))
+            }
         }
         let _ = writeln!(
             text,
             "| {} | {:.2} | {:.2} | {} |",
-            fault.told,
+            fault.description,
             seconds(fault.at, fault.healed),
             seconds(fault.healed, fault.recovered),
             remarks.join("; ").replace('|', "\\|")

@@ -6,9 +6,9 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use crate::nemesis::Class;
-use crate::run::conduct::Outcome;
-use crate::run::timeline::{Outcome as Installation, Spread};
+use crate::nemesis::FaultClass;
+use crate::run::executor::Outcome;
+use crate::run::timeline::{Outcome as Installation, Percentiles};
 
 /// One kind of fault on clusters of one size.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
@@ -22,20 +22,20 @@ pub(crate) struct Row {
     /// The reason why the fault could not be injected.
     pub(crate) missing: Option<String>,
     /// Longest time without an acknowledged write, in milliseconds, from the fault to the recovery.
-    pub(crate) unavailable: Spread,
+    pub(crate) unavailable: Percentiles,
     /// From the end of the fault until every node reads and writes, in milliseconds.
-    pub(crate) recovery: Spread,
+    pub(crate) recovery: Percentiles,
     /// Longest gap of each media probe, minus the packet interval, in milliseconds.
-    pub(crate) media: Spread,
+    pub(crate) media: Percentiles,
     /// Violations of runs that had this fault.
     pub(crate) violations: usize,
 }
 
 /// Aggregates runs by fault class and cluster size. Overlapping faults share one row.
 pub(crate) fn rows(outcomes: &[&Outcome]) -> Vec<Row> {
-    let mut found: BTreeMap<(Option<Class>, u64), Group> = BTreeMap::new();
+    let mut found: BTreeMap<(Option<FaultClass>, u64), Group> = BTreeMap::new();
     for outcome in outcomes {
-        let violations: usize = outcome.opinions.iter().map(|one| one.count).sum();
+        let violations: usize = outcome.results.iter().map(|one| one.count).sum();
         let mut keys = Vec::new();
         for (fault, gaps) in outcome.faults.iter().zip(&outcome.gaps_ms) {
             let key = ((!fault.combined).then_some(fault.class), outcome.plan.nodes);
@@ -63,14 +63,14 @@ pub(crate) fn rows(outcomes: &[&Outcome]) -> Vec<Row> {
     found
         .into_iter()
         .map(|((class, nodes), group)| Row {
-            fault: class.map_or_else(|| "combined".to_owned(), Class::name),
+            fault: class.map_or_else(|| "combined".to_owned(), FaultClass::name),
             nodes,
             n: group.unavailable.len(),
             indeterminate: group.indeterminate,
             missing: group.missing.filter(|_| group.unavailable.is_empty()),
-            unavailable: Spread::of(group.unavailable),
-            recovery: Spread::of(group.recovery),
-            media: Spread::of(group.media),
+            unavailable: Percentiles::of(group.unavailable),
+            recovery: Percentiles::of(group.recovery),
+            media: Percentiles::of(group.media),
             violations: group.violations,
         })
         .collect()
@@ -86,14 +86,17 @@ struct Group {
     violations: usize,
 }
 
-fn spread(spread: Spread) -> String {
-    format!("{:.0} / {:.0} / {:.0}", spread.p50, spread.p99, spread.max)
+fn percentiles(percentiles: Percentiles) -> String {
+    format!(
+        "{:.0} / {:.0} / {:.0}",
+        percentiles.p50, percentiles.p99, percentiles.max
+    )
 }
 
 /// Formats the rows as Markdown.
 pub(crate) fn markdown(rows: &[Row]) -> String {
     let mut text = String::from(
-        "| fault | nodes | n | no write acknowledged, ms (p50 / p99 / max) | whole again after, ms | media silent, ms \
+        "| fault | nodes | n | no write acknowledged, ms (p50 / p99 / max) | recovery time, ms | media gap, ms \
          (n streams) | violations |\n|---|---|---|---|---|---|---|\n",
     );
     for row in rows {
@@ -109,9 +112,9 @@ pub(crate) fn markdown(rows: &[Row]) -> String {
                 row.fault,
                 row.nodes,
                 row.n,
-                spread(row.unavailable),
-                spread(row.recovery),
-                spread(row.media),
+                percentiles(row.unavailable),
+                percentiles(row.recovery),
+                percentiles(row.media),
                 row.media.n,
                 row.violations
             ),
@@ -134,8 +137,8 @@ pub(crate) fn text(rows: &[Row]) -> String {
         "nodes",
         "n",
         "no write for",
-        "whole again after",
-        "media silent",
+        "recovery time",
+        "media gap",
         "violations",
     ]);
     text.push_str(&head(["", "", "", figures, figures, figures, ""]));
@@ -152,9 +155,9 @@ pub(crate) fn text(rows: &[Row]) -> String {
                 &row.fault,
                 &row.nodes.to_string(),
                 &row.n.to_string(),
-                &spread(row.unavailable),
-                &spread(row.recovery),
-                &spread(row.media),
+                &percentiles(row.unavailable),
+                &percentiles(row.recovery),
+                &percentiles(row.media),
                 &row.violations.to_string(),
             ])),
         }

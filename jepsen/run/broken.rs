@@ -9,11 +9,11 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 
 use super::plan::Plan;
-use super::{Common, carry_out};
+use super::{CommonOptions, execute_and_report};
 use crate::doctor::Doctor;
 use crate::lab::{self, Names};
-use crate::nemesis::Class;
-use crate::{Verdict, outside, say};
+use crate::nemesis::FaultClass;
+use crate::{Verdict, porcupine, print_line};
 
 /// A planted server bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -36,20 +36,21 @@ impl PlantedBug {
     fn plan(self, seed: u64) -> Plan {
         let name = format!("broken-{}", self.name());
         match self {
-            Self::NoFsync => Plan::alone(&name, seed, 3, &[Class::PowerAll], 3),
+            Self::NoFsync => Plan::alone(&name, seed, 3, &[FaultClass::PowerAll], 3),
             Self::NoFence => {
-                let mut plan = Plan::alone(&name, seed, 3, &[Class::OneWay, Class::Pause], 4);
+                let mut plan =
+                    Plan::alone(&name, seed, 3, &[FaultClass::OneWay, FaultClass::Pause], 4);
                 for step in plan.parts.iter_mut().flat_map(|part| &mut part.steps) {
                     step.lasts_ms = 4000;
                 }
                 plan
             }
-            Self::LostRevocation => Plan::alone(&name, seed, 3, &[Class::Kill], 2),
+            Self::LostRevocation => Plan::alone(&name, seed, 3, &[FaultClass::Kill], 2),
         }
     }
 
     /// Returns the checkers of which at least one must detect this bug.
-    fn judges(self) -> &'static [&'static str] {
+    fn checkers(self) -> &'static [&'static str] {
         match self {
             Self::NoFsync => &[
                 "registers by version",
@@ -80,7 +81,7 @@ pub(crate) struct Options {
     #[arg(long, hide = true)]
     plant: Option<PlantedBug>,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 /// Starts a child process for each selected bug. Inside the namespaces, tests one bug.
@@ -88,7 +89,7 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     if let (Some(lab), Some(plant)) = (options.common.lab, options.plant) {
         return tokio::task::block_in_place(|| test_bug(&options, plant, Names(lab)));
     }
-    outside::build()?;
+    porcupine::build()?;
     let plants = if options.plants.is_empty() {
         PlantedBug::value_variants().to_vec()
     } else {
@@ -99,10 +100,10 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         let begun = Instant::now();
         let more = ["--plant".to_owned(), plant.name()];
         let environment = [("FLOTILLA_PLANTED", plant.name())];
-        let verdict = lab::play_bare_with(3, &more, &environment).await?;
-        let found = matches!(verdict, Verdict::Told(Some(0)));
+        let verdict = lab::reexec_bare_with(3, &more, &environment).await?;
+        let found = matches!(verdict, Verdict::Exit(Some(0)));
         let status = if found { "FOUND" } else { "ESCAPED" };
-        say(&format!(
+        print_line(&format!(
             "{status}: {} within {:.0} s",
             plant.name(),
             begun.elapsed().as_secs_f64()
@@ -111,13 +112,13 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
             escaped.push(format!("the planted defect {} was not found", plant.name()));
         }
     }
-    say(&format!(
+    print_line(&format!(
         "planted defects found: {}/{}",
         plants.len() - escaped.len(),
         plants.len()
     ));
     Ok(if escaped.is_empty() {
-        Verdict::Holds
+        Verdict::Passed
     } else {
         Verdict::Violated(escaped)
     })
@@ -125,16 +126,19 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
 
 fn test_bug(options: &Options, plant: PlantedBug, names: Names) -> Result<Verdict> {
     let doctor = Doctor::examine();
-    let outcome = carry_out(plant.plan(options.seed), names, &options.common, &doctor)?;
+    let outcome = execute_and_report(plant.plan(options.seed), names, &options.common, &doctor)?;
     let found: Vec<&str> = outcome
-        .opinions
+        .results
         .iter()
-        .filter(|opinion| opinion.count > 0)
-        .map(|opinion| opinion.judge)
+        .filter(|result| result.count > 0)
+        .map(|result| result.checker)
         .collect();
-    say(&format!("{}: found by {found:?}", plant.name()));
-    if found.iter().any(|judge| plant.judges().contains(judge)) {
-        Ok(Verdict::Holds)
+    print_line(&format!("{}: found by {found:?}", plant.name()));
+    if found
+        .iter()
+        .any(|checker| plant.checkers().contains(checker))
+    {
+        Ok(Verdict::Passed)
     } else {
         Ok(Verdict::Violated(vec![format!("{} escaped", plant.name())]))
     }

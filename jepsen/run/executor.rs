@@ -7,23 +7,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use super::Common;
+use super::CommonOptions;
 use super::plan::{Part, Plan, Step};
 use super::timeline::{Fault, Outcome as Installation};
-use super::work::{Seen, Work};
-use super::world::{READY_MAX, World};
-use crate::check::Opinion;
-use crate::check::convergence::{self, Agreement};
-use crate::check::coverage::{self, Need};
+use super::workload::{Observations, Workload};
+use super::world::{RECOVERY_TIMEOUT, World};
+use crate::check::CheckResult;
+use crate::check::convergence::{self, HashSample};
+use crate::check::coverage::{self, Requirement};
 use crate::check::data;
 use crate::check::registers;
 use crate::doctor::Doctor;
 use crate::history::{Action, History, Kind, Operation};
 use crate::lab::Names;
-use crate::nemesis::{Class, Injected, Promise, Role};
-use crate::net::emulator::{Chance, Stats};
-use crate::workers::stream::Probed;
-use crate::{Verdict, say};
+use crate::nemesis::{FaultClass, Guarantee, Injected, Role};
+use crate::net::emulator::{Rng, Stats};
+use crate::workers::stream::ProbeResult;
+use crate::{Verdict, print_line};
 
 /// Duration of the baseline before the first fault.
 const BASELINE: Duration = Duration::from_secs(3);
@@ -42,9 +42,9 @@ const SILENCE_MS: f64 = 10_000.0;
 pub(crate) struct Outcome {
     pub(crate) plan: Plan,
     pub(crate) faults: Vec<Fault>,
-    pub(crate) opinions: Vec<Opinion>,
+    pub(crate) results: Vec<CheckResult>,
     pub(crate) network: Stats,
-    /// Acknowledged operations a second before the first fault.
+    /// Acknowledged operations per second before the first fault.
     pub(crate) baseline_rate: f64,
     pub(crate) lasted_s: f64,
     /// The longest gap of each media probe, for each entry of `faults`.
@@ -53,7 +53,7 @@ pub(crate) struct Outcome {
     pub(crate) resumes: u64,
     pub(crate) rejoins: u64,
     #[serde(skip)]
-    pub(crate) probes: Vec<Probed>,
+    pub(crate) probes: Vec<ProbeResult>,
     #[serde(skip)]
     pub(crate) history: History,
     #[serde(skip)]
@@ -76,24 +76,28 @@ impl Outcome {
 
     /// Combines the checker results into a verdict.
     pub(crate) fn verdict(&self) -> Verdict {
-        let describe = |judge: &str, what: &String| format!("{judge}: {what}");
+        let describe = |checker: &str, what: &String| format!("{checker}: {what}");
         let violations: Vec<String> = self
-            .opinions
+            .results
             .iter()
-            .flat_map(|one| one.violations.iter().map(|what| told(one.judge, what)))
+            .flat_map(|one| {
+                one.violations
+                    .iter()
+                    .map(|what| describe(one.checker, what))
+            })
             .collect();
         if !violations.is_empty() {
             return Verdict::Violated(violations);
         }
         let undecided: Vec<String> = self
-            .opinions
+            .results
             .iter()
-            .flat_map(|one| one.undecided.iter().map(|what| told(one.judge, what)))
+            .flat_map(|one| one.undecided.iter().map(|what| describe(one.checker, what)))
             .collect();
         if undecided.is_empty() {
-            Verdict::Holds
+            Verdict::Passed
         } else {
-            Verdict::Vacuous(undecided.join("; "))
+            Verdict::Inconclusive(undecided.join("; "))
         }
     }
 }
@@ -102,48 +106,48 @@ impl Outcome {
 ///
 /// # Errors
 /// Fails on harness errors only. Violations are part of the outcome.
-pub(crate) fn conduct(
+pub(crate) fn execute(
     plan: &Plan,
     names: Names,
-    common: &Common,
+    common: &CommonOptions,
     doctor: &Doctor,
     folder: &Path,
 ) -> Result<Outcome> {
     let begun = Instant::now();
     let history = History::new();
     let mut world = World::new(names, plan.nodes, plan.seed).context("setup")?;
-    let work = Work::start(&world, &history, common, plan).context("the workload")?;
+    let work = Workload::start(&world, &history, common, plan).context("the workload")?;
     let mut executor = Executor {
         history: history.clone(),
         faults: Vec::new(),
-        agreements: Vec::new(),
-        liveness: Opinion::new("recovery"),
+        samples: Vec::new(),
+        liveness: CheckResult::new("recovery"),
     };
     let baseline_rate = executor.baseline()?;
     for (number, part) in plan.parts.iter().enumerate() {
         let progress = format!("{}/{}", number + 1, plan.parts.len());
         work.await_media();
         if !executor.part(&mut world, part, doctor, &progress)? {
-            say("the cluster did not recover: the rest of the plan is skipped");
+            print_line("the cluster did not recover: the rest of the plan is skipped");
             break;
         }
     }
     let seen = match work.end(&mut world) {
         Ok(seen) => seen,
         Err(failure) => {
-            world.keep_logs(&folder.join("logs"))?;
+            world.save_logs(&folder.join("logs"))?;
             return Err(failure.context("the end of the workload"));
         }
     };
     let network = world.control.stats();
     let operations = history.operations();
-    let planned: BTreeSet<Class> = plan.steps().map(|step| step.class).collect();
-    let mut opinions = executor.judge(&operations, &seen, &planned, baseline_rate);
-    let mut panics = Opinion::new("panics");
+    let planned: BTreeSet<FaultClass> = plan.steps().map(|step| step.class).collect();
+    let mut results = executor.check(&operations, &seen, &planned, baseline_rate);
+    let mut panics = CheckResult::new("panics");
     let errors = world.errors();
-    panics.looked_at = format!("the nodes' logs; {} kinds of errors in them", errors.len());
+    panics.summary = format!("the nodes' logs; {} kinds of errors in them", errors.len());
     panics.extend(world.panics());
-    opinions.push(panics);
+    results.push(panics);
     let gaps_ms: Vec<Vec<f64>> = executor
         .faults
         .iter()
@@ -153,13 +157,13 @@ pub(crate) fn conduct(
     // Save the logs even for permitted message losses, such as after a power loss.
     let mut streams = seen.probes.iter().flat_map(|probe| &probe.data);
     let has_losses = streams.any(data::has_losses);
-    if is_silent || has_losses || opinions.iter().any(|one| one.count > 0) {
+    if is_silent || has_losses || results.iter().any(|one| one.count > 0) {
         let logs = folder.join("logs");
-        world.keep_logs(&logs)?;
+        world.save_logs(&logs)?;
         std::fs::write(logs.join("datagrams.txt"), &seen.datagrams)?;
     }
     if let Err(failure) = world.stop() {
-        say(&format!("stopping: {failure:#}"));
+        print_line(&format!("stopping: {failure:#}"));
     }
     Ok(Outcome {
         gaps_ms,
@@ -168,7 +172,7 @@ pub(crate) fn conduct(
         probes: seen.probes,
         plan: plan.clone(),
         faults: executor.faults,
-        opinions,
+        results,
         network,
         baseline_rate,
         lasted_s: begun.elapsed().as_secs_f64(),
@@ -189,8 +193,8 @@ struct ActiveFault {
 struct Executor {
     history: History,
     faults: Vec<Fault>,
-    agreements: Vec<Agreement>,
-    liveness: Opinion,
+    samples: Vec<HashSample>,
+    liveness: CheckResult,
 }
 
 impl Executor {
@@ -201,8 +205,8 @@ impl Executor {
         let done = self.history.since(before);
         let acknowledged = done.iter().filter(|one| one.kind == Kind::Ok).count();
         let rate = acknowledged as f64 / begun.elapsed().as_secs_f64();
-        say(&format!(
-            "baseline: {rate:.0} operations a second acknowledged"
+        print_line(&format!(
+            "baseline: {rate:.0} operations per second acknowledged"
         ));
         Ok(rate)
     }
@@ -239,32 +243,38 @@ impl Executor {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        let recovered = world.wait_until_whole(READY_MAX);
+        let recovered = world.wait_until_recovered(RECOVERY_TIMEOUT);
         let at = self.history.now();
         for fault in &mut done {
             fault.recovered = at;
         }
         if let Err(failure) = &recovered {
-            let told: Vec<&str> = done.iter().map(|fault| fault.told.as_str()).collect();
+            let description: Vec<&str> = done
+                .iter()
+                .map(|fault| fault.description.as_str())
+                .collect();
             self.liveness
-                .violated(format!("after {}: {failure:#}", told.join(" + ")));
+                .violated(format!("after {}: {failure:#}", description.join(" + ")));
         } else {
             self.sample_hashes(world, &done);
             let left = world.leftovers()?;
             self.liveness.undecided.extend(left);
         }
         for fault in &done {
-            say(&told(fault, progress));
+            print_line(&describe(fault, progress));
         }
         self.faults.extend(done);
         Ok(recovered.is_ok())
     }
 
     fn sample_hashes(&mut self, world: &World, done: &[Fault]) {
-        let told: Vec<&str> = done.iter().map(|fault| fault.told.as_str()).collect();
-        let when = format!("after {}", told.join(" + "));
+        let description: Vec<&str> = done
+            .iter()
+            .map(|fault| fault.description.as_str())
+            .collect();
+        let when = format!("after {}", description.join(" + "));
         match world.hashes() {
-            Ok((index, hashes)) => self.agreements.push(Agreement {
+            Ok((index, hashes)) => self.samples.push(HashSample {
                 when,
                 index,
                 hashes,
@@ -296,7 +306,7 @@ impl Executor {
             role: step.role,
             hit: Vec::new(),
             leader: world.leader().unwrap_or(0),
-            told: step.class.name(),
+            description: step.class.name(),
             outcome: Installation::Installed,
             at: self.history.now(),
             healed: self.history.now(),
@@ -314,10 +324,10 @@ impl Executor {
         }
         self.note(step, "begins");
         fault.at = self.history.now();
-        match step.class.inject(step.role, world, &mut Chance(step.seed)) {
+        match step.class.inject(step.role, world, &mut Rng(step.seed)) {
             Ok(injected) => {
                 fault.hit.clone_from(&injected.hit);
-                fault.told = format!("{}: {}", step.class.name(), injected.told);
+                fault.description = format!("{}: {}", step.class.name(), injected.description);
                 Ok(ActiveFault {
                     until: Instant::now() + Duration::from_millis(step.lasts_ms),
                     injected,
@@ -348,51 +358,53 @@ impl Executor {
         match injected.heal(world) {
             Ok(remarks) => fault.remarks.extend(remarks),
             Err(failure) => {
-                self.liveness
-                    .violated(format!("{} could not be healed: {failure:#}", fault.told));
+                self.liveness.violated(format!(
+                    "{} could not be healed: {failure:#}",
+                    fault.description
+                ));
             }
         }
         let action = Action {
             process: "nemesis".to_owned(),
             f: "heal",
             key: fault.class.name(),
-            value: fault.told.clone(),
+            value: fault.description.clone(),
             node: 0,
         };
         self.history.add(&action, Kind::Info, None, None);
         Ok(fault)
     }
 
-    fn judge(
+    fn check(
         &mut self,
         operations: &[Operation],
-        seen: &Seen,
-        planned: &BTreeSet<Class>,
+        seen: &Observations,
+        planned: &BTreeSet<FaultClass>,
         rate: f64,
-    ) -> Vec<Opinion> {
-        let mut opinions = Vec::new();
-        opinions.extend(registers::judge(operations, SEARCHED));
-        opinions.push(convergence::judge(&self.agreements));
+    ) -> Vec<CheckResult> {
+        let mut results = Vec::new();
+        results.extend(registers::check(operations, SEARCHED));
+        results.push(convergence::check(&self.samples));
         self.check_availability(operations);
-        self.liveness.looked_at = format!("{} faults", self.faults.len());
-        opinions.push(self.liveness.clone());
-        opinions.extend(seen.judge(operations, &self.faults));
-        opinions.push(self.coverage(operations, seen, planned, rate));
-        opinions
+        self.liveness.summary = format!("{} faults", self.faults.len());
+        results.push(self.liveness.clone());
+        results.extend(seen.check(operations, &self.faults));
+        results.push(self.coverage(operations, seen, planned, rate));
+        results
     }
 
     /// Checks that writes resumed in time during each single fault that left a healthy majority.
     fn check_availability(&mut self, operations: &[Operation]) {
         let mut found = Vec::new();
         for fault in &self.faults {
-            let Promise::GoesOn(bound) = fault.class.promise() else {
+            let Guarantee::AvailableWithin(bound) = fault.class.guarantee() else {
                 continue;
             };
             let longest = Duration::from_nanos(fault.unavailable_during_ns(operations));
             if fault.outcome == Installation::Installed && !fault.combined && longest > bound {
                 found.push(format!(
                     "{}: no write was acknowledged for {longest:?}, the bound is {bound:?}",
-                    fault.told
+                    fault.description
                 ));
             }
         }
@@ -402,10 +414,10 @@ impl Executor {
     fn coverage(
         &self,
         operations: &[Operation],
-        seen: &Seen,
-        planned: &BTreeSet<Class>,
+        seen: &Observations,
+        planned: &BTreeSet<FaultClass>,
         rate: f64,
-    ) -> Opinion {
+    ) -> CheckResult {
         let installed = self
             .faults
             .iter()
@@ -419,17 +431,17 @@ impl Executor {
             .filter(|fault| fault.hit.contains(&fault.leader))
             .count();
         let acknowledged = operations.iter().filter(|one| one.kind == Kind::Ok).count();
-        let need = |what: &str, least: u64, seen: usize| Need {
+        let requirement = |what: &str, minimum: u64, seen: usize| Requirement {
             what: what.to_owned(),
-            least,
+            minimum,
             seen: seen as u64,
         };
-        let mut needs = vec![
-            need("faults injected", 1, installed.clone().count()),
-            need("operations acknowledged", 200, acknowledged),
-            need("operations acknowledged during faults", 1, during),
-            need(
-                "operations a second before the first fault",
+        let mut requirements = vec![
+            requirement("faults injected", 1, installed.clone().count()),
+            requirement("operations acknowledged", 200, acknowledged),
+            requirement("operations acknowledged during faults", 1, during),
+            requirement(
+                "operations per second before the first fault",
                 BASELINE_RATE_MIN as u64,
                 rate as usize,
             ),
@@ -438,24 +450,28 @@ impl Executor {
             .clone()
             .any(|fault| fault.role == Role::Leader && !fault.hit.is_empty());
         if wants_leader {
-            needs.push(need("faults hit the leader", 1, on_leader));
+            requirements.push(requirement("faults hit the leader", 1, on_leader));
         }
         for class in planned {
             let seen = installed.clone().filter(|fault| fault.class == *class);
-            needs.push(need(&format!("{} injected", class.name()), 1, seen.count()));
+            requirements.push(requirement(
+                &format!("{} injected", class.name()),
+                1,
+                seen.count(),
+            ));
         }
-        needs.extend(seen.needs(&self.faults));
-        coverage::judge(&needs)
+        requirements.extend(seen.requirements(&self.faults));
+        coverage::check(&requirements)
     }
 }
 
-fn told(fault: &Fault, progress: &str) -> String {
+fn describe(fault: &Fault, progress: &str) -> String {
     let ms = |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e6;
     match &fault.outcome {
         Installation::Installed => {
             let mut text = format!(
                 "[{progress}] {} for {:.1} s, recovered {:.2} s later",
-                fault.told,
+                fault.description,
                 ms(fault.at, fault.healed) / 1e3,
                 ms(fault.healed, fault.recovered) / 1e3
             );
@@ -465,11 +481,13 @@ fn told(fault: &Fault, progress: &str) -> String {
             }
             text
         }
-        Installation::Missing(why) => format!("[{progress}] {} NOT COVERED: {why}", fault.told),
+        Installation::Missing(why) => {
+            format!("[{progress}] {} NOT COVERED: {why}", fault.description)
+        }
         Installation::Indeterminate(why) => {
             format!(
-                "[{progress}] {} perhaps in force, not counted: {why}",
-                fault.told
+                "[{progress}] {} injection unconfirmed, not counted: {why}",
+                fault.description
             )
         }
     }

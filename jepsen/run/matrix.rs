@@ -10,12 +10,12 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use super::plan::Plan;
-use super::{Common, carry_out};
+use super::{CommonOptions, execute_and_report};
 use crate::doctor::Doctor;
 use crate::lab::{self, Names};
-use crate::nemesis::Class;
+use crate::nemesis::FaultClass;
 use crate::report::table::{self, Row};
-use crate::{Verdict, outside, say};
+use crate::{Verdict, porcupine, print_line};
 
 /// Options of `chaos matrix`.
 #[derive(Args, Clone, Debug)]
@@ -39,68 +39,75 @@ pub(crate) struct Options {
     #[arg(long, hide = true)]
     size: Option<u64>,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 /// Families of related fault classes. Each family runs on one cluster.
-const FAMILIES: [(&str, &[Class]); 8] = [
+const FAMILIES: [(&str, &[FaultClass]); 8] = [
     (
         "process",
-        &[Class::Kill, Class::Pause, Class::RollingRestart],
+        &[
+            FaultClass::Kill,
+            FaultClass::Pause,
+            FaultClass::RollingRestart,
+        ],
     ),
     (
         "partition",
         &[
-            Class::Halves,
-            Class::Ring,
-            Class::Bridge,
-            Class::OneWay,
-            Class::Link,
-            Class::Flapping,
-            Class::ClientCut,
+            FaultClass::Halves,
+            FaultClass::Ring,
+            FaultClass::Bridge,
+            FaultClass::OneWay,
+            FaultClass::Link,
+            FaultClass::Flapping,
+            FaultClass::ClientCut,
         ],
     ),
     (
         "network",
         &[
-            Class::Delay,
-            Class::Jitter,
-            Class::Loss,
-            Class::Duplication,
-            Class::Reorder,
-            Class::Corruption,
-            Class::Bandwidth,
+            FaultClass::Delay,
+            FaultClass::Jitter,
+            FaultClass::Loss,
+            FaultClass::Duplication,
+            FaultClass::Reorder,
+            FaultClass::Corruption,
+            FaultClass::Bandwidth,
         ],
     ),
-    ("clock", &[Class::ClockJump, Class::ClockDrift]),
+    ("clock", &[FaultClass::ClockJump, FaultClass::ClockDrift]),
     (
         "power",
         &[
-            Class::PowerOne,
-            Class::PowerQuorum,
-            Class::PowerAll,
-            Class::TornTail,
+            FaultClass::PowerOne,
+            FaultClass::PowerQuorum,
+            FaultClass::PowerAll,
+            FaultClass::TornTail,
         ],
     ),
     (
         "disk",
         &[
-            Class::WriteError,
-            Class::SyncError,
-            Class::DiskFull,
-            Class::SlowDisk,
-            Class::StalledDisk,
-            Class::FlippedBit,
+            FaultClass::WriteError,
+            FaultClass::SyncError,
+            FaultClass::DiskFull,
+            FaultClass::SlowDisk,
+            FaultClass::StalledDisk,
+            FaultClass::FlippedBit,
         ],
     ),
-    ("starvation", &[Class::CpuStarved, Class::MemoryStarved]),
+    (
+        "starvation",
+        &[FaultClass::CpuStarved, FaultClass::MemoryStarved],
+    ),
     (
         "members",
         &[
-            Class::Drain,
-            Class::LeaderTransfer,
-            Class::Replace,
-            Class::SnapshotCatchUp,
+            FaultClass::Drain,
+            FaultClass::LeaderTransfer,
+            FaultClass::Replace,
+            FaultClass::SnapshotCatchUp,
         ],
     ),
 ];
@@ -112,7 +119,7 @@ impl Options {
     /// Returns this cluster size's share of `all` injections, split among the sizes that support
     /// `class`. Earlier sizes get the remainder. Rolling restarts take 30 s on five nodes, so later
     /// sizes give half of theirs to the first.
-    fn share(&self, all: u32, size: u64, class: Option<Class>) -> u32 {
+    fn share(&self, all: u32, size: u64, class: Option<FaultClass>) -> u32 {
         let eligible: Vec<u64> = self
             .sizes
             .iter()
@@ -126,7 +133,7 @@ impl Options {
         let (even, rest) = (all / count, all % count);
         let share = even + u32::from(index < rest as usize);
         let fewer = match class {
-            Some(Class::RollingRestart) => even / 2,
+            Some(FaultClass::RollingRestart) => even / 2,
             _ => 0,
         };
         if index == 0 {
@@ -159,7 +166,12 @@ impl Options {
         if wanted("combined") {
             for number in 0..u64::from(self.share(self.combined, size, None)) {
                 let seed = self.seed * 100 + size * 10 + number;
-                plans.push(Plan::combined(seed, size, &Class::all(), COMBINED_PARTS));
+                plans.push(Plan::combined(
+                    seed,
+                    size,
+                    &FaultClass::all(),
+                    COMBINED_PARTS,
+                ));
             }
         }
         plans
@@ -175,15 +187,15 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
     if let (Some(lab), Some(size)) = (options.common.lab, options.size) {
         return tokio::task::block_in_place(|| one_size(&options, size, Names(lab)));
     }
-    outside::build()?;
+    porcupine::build()?;
     std::fs::create_dir_all(&options.common.reports)?;
-    let mut worst = Verdict::Holds;
+    let mut worst = Verdict::Passed;
     for size in &options.sizes {
         let more = ["--size".to_owned(), size.to_string()];
-        let verdict = lab::play_bare(*size, &more).await?;
+        let verdict = lab::reexec_bare(*size, &more).await?;
         let code = |verdict: &Verdict| match verdict {
-            Verdict::Told(Some(0)) | Verdict::Holds => 0,
-            Verdict::Told(Some(1)) => 2,
+            Verdict::Exit(Some(0)) | Verdict::Passed => 0,
+            Verdict::Exit(Some(1)) => 2,
             _ => 1,
         };
         if code(&verdict) > code(&worst) {
@@ -197,10 +209,10 @@ pub(crate) async fn run(options: Options) -> Result<Verdict> {
         rows.extend(serde_json::from_slice::<Vec<Row>>(&bytes)?);
     }
     rows.sort_by(|one, other| (&one.fault, one.nodes).cmp(&(&other.fault, other.nodes)));
-    say(&table::text(&rows));
+    print_line(&table::text(&rows));
     let path = options.common.reports.join("matrix.md");
     std::fs::write(&path, table::markdown(&rows))?;
-    say(&format!("table: {}", path.display()));
+    print_line(&format!("table: {}", path.display()));
     Ok(worst)
 }
 
@@ -211,38 +223,38 @@ fn one_size(options: &Options, size: u64, names: Names) -> Result<Verdict> {
     let mut undecided = Vec::new();
     for plan in options.plans(size) {
         let name = plan.name.clone();
-        match carry_out(plan, names, &options.common, &doctor) {
+        match execute_and_report(plan, names, &options.common, &doctor) {
             Ok(mut outcome) => {
                 match outcome.verdict() {
                     Verdict::Violated(found) => {
                         violations.extend(found.iter().map(|what| format!("{name}: {what}")));
                     }
-                    Verdict::Vacuous(why) => undecided.push(format!("{name}: {why}")),
+                    Verdict::Inconclusive(why) => undecided.push(format!("{name}: {why}")),
                     _ => {}
                 }
                 outcome.forget_details();
                 outcomes.push(outcome);
             }
             Err(failure) => {
-                say(&format!("{name} failed: {failure:#}"));
+                print_line(&format!("{name} failed: {failure:#}"));
                 undecided.push(format!("{name} failed: {failure:#}"));
             }
         }
         write_rows(&options.rows_file(size), &outcomes)?;
     }
     for what in &undecided {
-        say(&format!("undecided: {what}"));
+        print_line(&format!("undecided: {what}"));
     }
     Ok(if !violations.is_empty() {
         Verdict::Violated(violations)
     } else if undecided.is_empty() && !outcomes.is_empty() {
-        Verdict::Holds
+        Verdict::Passed
     } else {
-        Verdict::Vacuous(undecided.join("; "))
+        Verdict::Inconclusive(undecided.join("; "))
     })
 }
 
-fn write_rows(path: &Path, outcomes: &[super::conduct::Outcome]) -> Result<()> {
+fn write_rows(path: &Path, outcomes: &[super::executor::Outcome]) -> Result<()> {
     let all: Vec<_> = outcomes.iter().collect();
     std::fs::write(path, serde_json::to_vec_pretty(&table::rows(&all))?)?;
     Ok(())
@@ -262,10 +274,10 @@ mod tests {
 
     #[test]
     fn every_fault_class_is_in_exactly_one_family() {
-        let mut in_families: Vec<Class> =
+        let mut in_families: Vec<FaultClass> =
             FAMILIES.iter().flat_map(|(_, all)| all.to_vec()).collect();
         in_families.sort_unstable();
-        let mut all = Class::all();
+        let mut all = FaultClass::all();
         all.sort_unstable();
         assert_eq!(in_families, all);
     }
@@ -278,14 +290,14 @@ mod tests {
             .iter()
             .flat_map(|size| options.plans(*size))
             .collect();
-        let mut times: BTreeMap<Class, usize> = BTreeMap::new();
+        let mut times: BTreeMap<FaultClass, usize> = BTreeMap::new();
         let (alone, combined): (Vec<_>, Vec<_>) = plans
             .iter()
             .partition(|plan| !plan.name.starts_with("combined"));
         for step in alone.iter().flat_map(|plan| plan.steps()) {
             *times.entry(step.class).or_default() += 1;
         }
-        assert_eq!(times.len(), Class::all().len());
+        assert_eq!(times.len(), FaultClass::all().len());
         assert!(times.values().all(|times| *times >= 20), "{times:?}");
         assert_eq!(combined.len(), 10);
     }

@@ -6,15 +6,15 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::nemesis::{Class, Role};
-use crate::net::emulator::Chance;
+use crate::nemesis::{FaultClass, Role};
+use crate::net::emulator::Rng;
 
 /// One scheduled fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Step {
     /// Injection time, relative to the start of the step's part.
     pub(crate) at_ms: u64,
-    pub(crate) class: Class,
+    pub(crate) class: FaultClass,
     pub(crate) role: Role,
     pub(crate) lasts_ms: u64,
     /// Seed for the fault's random parameters.
@@ -39,25 +39,31 @@ pub(crate) struct Plan {
 
 /// Returns true for faults that must not overlap with others, because they break the quorum or need
 /// every node.
-fn is_exclusive(class: Class) -> bool {
+fn is_exclusive(class: FaultClass) -> bool {
     matches!(
         class,
-        Class::PowerQuorum
-            | Class::PowerAll
-            | Class::RollingRestart
-            | Class::Replace
-            | Class::FlippedBit
-            | Class::SnapshotCatchUp
-            | Class::Drain
-            | Class::TornTail
-            | Class::LeaderTransfer
+        FaultClass::PowerQuorum
+            | FaultClass::PowerAll
+            | FaultClass::RollingRestart
+            | FaultClass::Replace
+            | FaultClass::FlippedBit
+            | FaultClass::SnapshotCatchUp
+            | FaultClass::Drain
+            | FaultClass::TornTail
+            | FaultClass::LeaderTransfer
     )
 }
 
 impl Plan {
     /// Generates a plan that injects each class `times` times, without overlap.
-    pub(crate) fn alone(name: &str, seed: u64, nodes: u64, classes: &[Class], times: u32) -> Self {
-        let mut chance = Chance(seed);
+    pub(crate) fn alone(
+        name: &str,
+        seed: u64,
+        nodes: u64,
+        classes: &[FaultClass],
+        times: u32,
+    ) -> Self {
+        let mut rng = Rng(seed);
         let mut parts = Vec::new();
         for class in classes {
             let roles = class.roles();
@@ -67,8 +73,8 @@ impl Plan {
                     class: *class,
                     // Rotate through the target roles.
                     role: roles[round % roles.len()],
-                    lasts_ms: class.lasts_ms() * 3 / 4 + chance.below(class.lasts_ms() / 2),
-                    seed: chance.next(),
+                    lasts_ms: class.lasts_ms() * 3 / 4 + rng.below(class.lasts_ms() / 2),
+                    seed: rng.next(),
                 };
                 parts.push(Part { steps: vec![step] });
             }
@@ -83,30 +89,30 @@ impl Plan {
 
     /// Generates a plan with two or three faults per part, from a random subset of `classes` (swarm
     /// testing).
-    pub(crate) fn combined(seed: u64, nodes: u64, classes: &[Class], parts: u32) -> Self {
-        let mut chance = Chance(seed);
-        let eligible: Vec<Class> = classes
+    pub(crate) fn combined(seed: u64, nodes: u64, classes: &[FaultClass], parts: u32) -> Self {
+        let mut rng = Rng(seed);
+        let eligible: Vec<FaultClass> = classes
             .iter()
             .copied()
             .filter(|class| !is_exclusive(*class) && class.missing_with(nodes).is_none())
             .collect();
         let mut swarm = eligible.clone();
-        swarm.retain(|_| chance.below(3) > 0);
+        swarm.retain(|_| rng.below(3) > 0);
         if swarm.len() < 2 {
             swarm = eligible;
         }
         let parts = (0..parts)
             .map(|_| {
-                let count = 2 + chance.below(2);
+                let count = 2 + rng.below(2);
                 let mut steps: Vec<Step> = (0..count)
                     .map(|_| {
-                        let class = *chance.pick(&swarm);
+                        let class = *rng.pick(&swarm);
                         Step {
-                            at_ms: chance.below(1500),
+                            at_ms: rng.below(1500),
                             class,
-                            role: *chance.pick(&Role::ALL),
-                            lasts_ms: 500 + chance.below(3000),
-                            seed: chance.next(),
+                            role: *rng.pick(&Role::ALL),
+                            lasts_ms: 500 + rng.below(3000),
+                            seed: rng.next(),
                         }
                     })
                     .collect();
@@ -128,7 +134,7 @@ impl Plan {
     }
 
     /// Formats the plan for the terminal.
-    pub(crate) fn told(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let mut text = format!(
             "plan {}: seed {}, {} nodes, {} faults in {} parts\n",
             self.name,
@@ -175,7 +181,7 @@ mod tests {
 
     #[test]
     fn combined_plan_is_determined_by_its_seed() {
-        let plan = |seed| Plan::combined(seed, 5, &Class::all(), 10);
+        let plan = |seed| Plan::combined(seed, 5, &FaultClass::all(), 10);
         assert_eq!(plan(1), plan(1));
         assert_ne!(plan(1).parts, plan(2).parts);
         assert!(plan(1).steps().all(|step| !is_exclusive(step.class)));
@@ -184,7 +190,7 @@ mod tests {
 
     #[test]
     fn single_fault_plan_targets_each_role_equally_often() {
-        let plan = Plan::alone("x", 3, 3, &[Class::Kill, Class::Pause], 8);
+        let plan = Plan::alone("x", 3, 3, &[FaultClass::Kill, FaultClass::Pause], 8);
         assert_eq!(plan.parts.len(), 16);
         for role in Role::ALL {
             let hits = plan.steps().filter(|step| step.role == role).count();
@@ -196,10 +202,10 @@ mod tests {
     fn plan_round_trips_through_json() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let file = folder.path().join("plan.json");
-        let plan = Plan::combined(9, 3, &Class::all(), 4);
+        let plan = Plan::combined(9, 3, &FaultClass::all(), 4);
         plan.write(&file)?;
         assert_eq!(Plan::read(&file)?, plan);
-        assert!(plan.told().lines().count() == 5);
+        assert!(plan.describe().lines().count() == 5);
         Ok(())
     }
 }

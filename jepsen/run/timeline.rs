@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Kind, Operation};
-use crate::nemesis::{Class, Role};
+use crate::nemesis::{FaultClass, Role};
 
 /// Result of a fault injection.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -20,12 +20,12 @@ pub(crate) enum Outcome {
 /// One fault of a run. Times are nanoseconds of the history's clock.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Fault {
-    pub(crate) class: Class,
+    pub(crate) class: FaultClass,
     pub(crate) role: Role,
     pub(crate) hit: Vec<u64>,
     /// The Raft leader at injection time.
     pub(crate) leader: u64,
-    pub(crate) told: String,
+    pub(crate) description: String,
     pub(crate) outcome: Outcome,
     pub(crate) at: u64,
     pub(crate) healed: u64,
@@ -75,14 +75,14 @@ impl Fault {
 
 /// Count, median, 99th percentile and maximum of a sample.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize)]
-pub(crate) struct Spread {
+pub(crate) struct Percentiles {
     pub(crate) n: usize,
     pub(crate) p50: f64,
     pub(crate) p99: f64,
     pub(crate) max: f64,
 }
 
-impl Spread {
+impl Percentiles {
     /// Computes nearest-rank percentiles. All are zero for an empty sample.
     pub(crate) fn of(mut samples: Vec<f64>) -> Self {
         samples.sort_by(f64::total_cmp);
@@ -122,11 +122,11 @@ mod tests {
             operation.time = time;
         }
         let fault = Fault {
-            class: Class::Kill,
+            class: FaultClass::Kill,
             role: Role::Leader,
             hit: vec![1],
             leader: 1,
-            told: String::new(),
+            description: String::new(),
             outcome: Outcome::Installed,
             at: 150,
             healed: 500,
@@ -142,11 +142,16 @@ mod tests {
 
     #[test]
     fn percentiles_use_nearest_rank() {
-        let spread = Spread::of((1..=100).rev().map(f64::from).collect());
+        let percentiles = Percentiles::of((1..=100).rev().map(f64::from).collect());
         assert_eq!(
-            (spread.n, spread.p50, spread.p99, spread.max),
+            (
+                percentiles.n,
+                percentiles.p50,
+                percentiles.p99,
+                percentiles.max
+            ),
             (100, 50.0, 99.0, 100.0)
         );
-        assert_eq!(Spread::of(vec![]), Spread::default());
+        assert_eq!(Percentiles::of(vec![]), Percentiles::default());
     }
 }

@@ -10,25 +10,25 @@ use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 use testkit::cluster::wait;
 
-use super::Common;
+use super::CommonOptions;
 use super::plan::Plan;
 use super::timeline::{Fault, Outcome as Installation};
 use super::world::World;
-use crate::api::{Answer, Api};
-use crate::check::coverage::Need;
+use crate::api::{Api, CallOutcome};
+use crate::check::coverage::Requirement;
 use crate::check::feed::{self, Feed};
-use crate::check::leak::{self, Holding};
+use crate::check::leak::{self, ResourceUsage};
 use crate::check::media;
-use crate::check::owner::{self, Served};
-use crate::check::revocation::{self, LastHeard};
+use crate::check::owner::{self, HomeAssignment};
+use crate::check::revocation::{self, LastDelivered};
 use crate::check::sets::{self, Scan};
-use crate::check::{Opinion, data};
+use crate::check::{CheckResult, data};
 use crate::history::{History, Operation};
-use crate::nemesis::Class;
-use crate::wire::proof::{Findings, Proof};
+use crate::nemesis::FaultClass;
+use crate::wire::checker::{Findings, WireChecker};
 use crate::workers::registers::{self, Registers};
-use crate::workers::stream::{self, Probed, Progress, Setting};
-use crate::workers::{Shift, churn, revoke, watch};
+use crate::workers::stream::{self, ProbeConfig, ProbeResult, Progress};
+use crate::workers::{WorkerContext, churn, revoke, watch};
 
 /// Register workers per node.
 const REGISTERS_PER_NODE: u64 = 2;
@@ -44,8 +44,8 @@ const MEDIA_TIMEOUT: Duration = Duration::from_secs(20);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The workers of a run.
-pub(crate) struct Work {
-    shift: Shift,
+pub(crate) struct Workload {
+    context: WorkerContext,
     seed: u64,
     registers: Arc<Registers>,
     writers: Vec<JoinHandle<()>>,
@@ -55,65 +55,65 @@ pub(crate) struct Work {
     progress: Vec<Arc<Progress>>,
     watchers: Vec<watch::Watcher>,
     wire: JoinHandle<(Findings, String)>,
-    before: Vec<Holding>,
+    before: Vec<ResourceUsage>,
 }
 
 /// The workers' observations that are not in the history.
-pub(crate) struct Seen {
-    pub(crate) probes: Vec<Probed>,
+pub(crate) struct Observations {
+    pub(crate) probes: Vec<ProbeResult>,
     /// Progress descriptions of the message streams that never resumed.
     unread: Vec<String>,
     stayed: BTreeSet<String>,
     scans: Vec<Scan>,
     feeds: Vec<Feed>,
-    served: Vec<Served>,
-    forwarded: Vec<LastHeard>,
+    served: Vec<HomeAssignment>,
+    forwarded: Vec<LastDelivered>,
     wire: Findings,
     /// One line per datagram that the wire checker processed.
     pub(crate) datagrams: String,
     untapped: u64,
-    before: Vec<Holding>,
-    after: Vec<Holding>,
+    before: Vec<ResourceUsage>,
+    after: Vec<ResourceUsage>,
     left: Option<String>,
 }
 
-impl Work {
+impl Workload {
     /// Starts all workers and the wire checker.
     pub(crate) fn start(
         world: &World,
         history: &History,
-        common: &Common,
+        common: &CommonOptions,
         plan: &Plan,
     ) -> Result<Self> {
         let before = resource_usage(world)?;
-        let (shift, seed, urls) = (Shift::new(history.clone()), plan.seed, world.urls());
+        let (context, seed, urls) = (WorkerContext::new(history.clone()), plan.seed, world.urls());
         let tap = world.control.tap();
         let wire = std::thread::Builder::new()
             .name("wire".to_owned())
             .spawn(move || {
-                let mut proof = Proof::new(|address| address.octets()[3] < 100);
+                let mut checker = WireChecker::new(|address| address.octets()[3] < 100);
                 let mut lines = String::new();
                 for datagram in tap {
-                    proof.handle(&datagram);
+                    checker.handle(&datagram);
                     let _ = writeln!(lines, "{datagram}");
                 }
-                (proof.findings(), lines)
+                (checker.findings(), lines)
             })?;
         let registers = Arc::new(Registers::new(&format!("r{seed}")));
         let watchers: Result<Vec<_>> = world
             .cluster
             .nodes
             .iter()
-            .map(|node| watch::start(&shift, node))
+            .map(|node| watch::start(&context, node))
             .collect();
         let progress: Vec<Arc<Progress>> = world.ids().map(|_| Arc::default()).collect();
         let probes: std::io::Result<Vec<_>> = (0_u32..)
             .zip(world.ids())
             .zip(&progress)
             .map(|((number, from), progress)| {
-                stream::start(Setting {
+                stream::start(ProbeConfig {
                     progress: progress.clone(),
-                    shift: shift.clone(),
+                    context: context.clone(),
                     registers: registers.clone(),
                     urls: urls.clone(),
                     number,
@@ -127,16 +127,16 @@ impl Work {
             .collect();
         let churns: std::io::Result<Vec<_>> = world
             .ids()
-            .map(|node| churn::start(&shift, node, &urls, seed))
+            .map(|node| churn::start(&context, node, &urls, seed))
             .collect();
         Ok(Self {
-            writers: registers::start(&shift, &registers, &urls, REGISTERS_PER_NODE, seed)?,
-            revoker: revoke::start(&shift, &urls, seed)?,
+            writers: registers::start(&context, &registers, &urls, REGISTERS_PER_NODE, seed)?,
+            revoker: revoke::start(&context, &urls, seed)?,
             churns: churns?,
             probes: probes?,
             progress,
             watchers: watchers?,
-            shift,
+            context,
             seed,
             registers,
             wire,
@@ -146,21 +146,21 @@ impl Work {
 
     /// Waits until every probe receives media, so that the next fault affects active streams.
     pub(crate) fn await_media(&self) {
-        let since = self.shift.history.now();
+        let since = self.context.history.now();
         let _ = wait(MEDIA_TIMEOUT, "every probe receives media", || {
-            Ok(self.progress.iter().all(|one| one.is_heard_since(since)))
+            Ok(self.progress.iter().all(|one| one.has_media_since(since)))
         });
     }
 
     /// Stops the writes, takes the final reads, disconnects all clients, and collects the
     /// observations.
-    pub(crate) fn end(self, world: &mut World) -> Result<Seen> {
-        self.shift.stop();
+    pub(crate) fn end(self, world: &mut World) -> Result<Observations> {
+        self.context.stop();
         for writer in self.writers {
             writer.join().map_err(|_| anyhow!("a writer panicked"))?;
         }
         wait(STOP_TIMEOUT, "all workers have stopped", || {
-            Ok(self.shift.is_quiet())
+            Ok(self.context.is_quiet())
         })?;
         std::thread::sleep(DRAIN);
         for progress in &self.progress {
@@ -174,18 +174,18 @@ impl Work {
         let unread = unread.filter(|(_, one)| !one.is_all_read());
         let unread = unread
             .map(|(from, one)| {
-                let (to, told) = (stream::reader_of(from, world.count()), one.told());
-                format!("{from} to {to}: {told}")
+                let (to, description) = (stream::reader_of(from, world.count()), one.describe());
+                format!("{from} to {to}: {description}")
             })
             .collect();
-        self.registers.read_all(&self.shift, &world.urls());
+        self.registers.read_all(&self.context, &world.urls());
         let room = churn::room(self.seed);
         let scans: Vec<Scan> = world
             .urls()
             .iter()
             .filter_map(|(node, url)| scan(*node, url, &room))
             .collect();
-        self.shift.release();
+        self.context.release();
         let mut stayed = BTreeSet::new();
         for churn in self.churns {
             stayed.extend(churn.join().map_err(|_| anyhow!("a churn panicked"))??);
@@ -208,7 +208,7 @@ impl Work {
             .wire
             .join()
             .map_err(|_| anyhow!("the wire checker panicked"))?;
-        Ok(Seen {
+        Ok(Observations {
             probes,
             unread,
             stayed,
@@ -226,9 +226,9 @@ impl Work {
     }
 }
 
-impl Seen {
+impl Observations {
     /// Runs the checkers that use these observations.
-    pub(crate) fn judge(&self, operations: &[Operation], faults: &[Fault]) -> Vec<Opinion> {
+    pub(crate) fn check(&self, operations: &[Operation], faults: &[Fault]) -> Vec<CheckResult> {
         let streams: Vec<media::Stream> =
             self.probes.iter().map(|one| one.stream.clone()).collect();
         let received: Vec<data::Received> = self
@@ -241,52 +241,52 @@ impl Seen {
         let loses_power = |fault: &&Fault| {
             matches!(
                 fault.class,
-                Class::PowerAll | Class::PowerQuorum | Class::PowerOne
+                FaultClass::PowerAll | FaultClass::PowerQuorum | FaultClass::PowerOne
             )
         };
         let power: Vec<(u64, u64)> = faults.iter().filter(loses_power).map(span).collect();
         let cuts_off = |fault: &&Fault| fault.class.cuts_off();
         let cuts: Vec<(u64, u64)> = faults.iter().filter(cuts_off).map(span).collect();
-        let mut opinions = vec![
-            sets::judge(operations, &self.stayed, &self.scans),
-            owner::judge(&self.served),
-            feed::judge(&self.feeds),
-            media::judge(&streams),
-            data::judge(&received, &power, &self.unread),
-            revocation::judge(operations, &self.forwarded, &cuts),
-            leak::judge(&self.before, &self.after),
+        let mut results = vec![
+            sets::check(operations, &self.stayed, &self.scans),
+            owner::check(&self.served),
+            feed::check(&self.feeds),
+            media::check(&streams),
+            data::check(&received, &power, &self.unread),
+            revocation::check(operations, &self.forwarded, &cuts),
+            leak::check(&self.before, &self.after),
             self.wire(),
-            media::judge_silence(&streams, &spans),
+            media::check_silence(&streams, &spans),
         ];
         if let Some(left) = &self.left {
-            opinions[6].violated(left.clone());
+            results[6].violated(left.clone());
         }
-        opinions
+        results
     }
 
-    fn wire(&self) -> Opinion {
-        let mut opinion = Opinion::new("wire");
+    fn wire(&self) -> CheckResult {
+        let mut result = CheckResult::new("wire");
         let found = &self.wire;
-        opinion.looked_at = format!(
+        result.summary = format!(
             "{} protected packets, {} handshakes, {} connections that moved with their keys, {} moves",
             found.packets, found.generations, found.continued, found.moves
         );
-        opinion.extend(found.violations.iter().cloned());
+        result.extend(found.violations.iter().cloned());
         let more = (found.index_reused + found.older_after_newer) as usize;
-        opinion.count = opinion.count.max(more);
+        result.count = result.count.max(more);
         if self.untapped > 0 {
-            opinion
+            result
                 .undecided
                 .push(format!("{} packets were not checked", self.untapped));
         }
-        opinion
+        result
     }
 
     /// Returns the workload's coverage requirements.
-    pub(crate) fn needs(&self, faults: &[Fault]) -> Vec<Need> {
-        let need = |what: &str, least: u64, seen: usize| Need {
+    pub(crate) fn requirements(&self, faults: &[Fault]) -> Vec<Requirement> {
+        let requirement = |what: &str, minimum: u64, seen: usize| Requirement {
             what: what.to_owned(),
-            least,
+            minimum,
             seen: seen as u64,
         };
         let packets: usize = self
@@ -295,9 +295,9 @@ impl Seen {
             .map(|probe| probe.stream.arrivals.len())
             .sum();
         let resumes: u64 = self.probes.iter().map(|probe| probe.resumes).sum();
-        let mut needs = vec![
-            need("media packets", 1000, packets),
-            need(
+        let mut requirements = vec![
+            requirement("media packets", 1000, packets),
+            requirement(
                 "changes watched",
                 20,
                 self.feeds.iter().map(|feed| feed.messages.len()).sum(),
@@ -305,12 +305,12 @@ impl Seen {
         ];
         let moves_participants = faults.iter().any(|fault| {
             fault.outcome == Installation::Installed
-                && matches!(fault.class, Class::Kill | Class::Drain)
+                && matches!(fault.class, FaultClass::Kill | FaultClass::Drain)
         });
         if moves_participants {
-            needs.push(need("sessions resumed", 1, resumes as usize));
+            requirements.push(requirement("sessions resumed", 1, resumes as usize));
         }
-        needs
+        requirements
     }
 
     /// Returns each stream's longest gap during a fault and its recovery, in milliseconds.
@@ -326,7 +326,7 @@ impl Seen {
 /// Reads a room's participants at one node.
 fn scan(node: u64, url: &str, room: &str) -> Option<Scan> {
     let body = json!({ "room": room });
-    let Answer::Done(listed) = Api::new(url).call("ListParticipants", room, &body) else {
+    let CallOutcome::Done(listed) = Api::new(url).call("ListParticipants", room, &body) else {
         return None;
     };
     let mut scan = Scan {
@@ -348,11 +348,11 @@ fn scan(node: u64, url: &str, room: &str) -> Option<Scan> {
 
 /// Waits until all rooms are empty. Returns each node's resource usage, and on timeout the
 /// remaining participants.
-fn wait_until_empty(world: &World) -> Result<(Vec<Holding>, Option<String>)> {
+fn wait_until_empty(world: &World) -> Result<(Vec<ResourceUsage>, Option<String>)> {
     let deadline = Instant::now() + EMPTY_TIMEOUT;
     loop {
         let after = resource_usage(world)?;
-        let count = |one: &Holding| one.participants + one.tracks + one.routes;
+        let count = |one: &ResourceUsage| one.participants + one.tracks + one.routes;
         let is_empty = after.iter().all(|one| count(one) == 0);
         if is_empty || Instant::now() > deadline {
             let left = (!is_empty).then(|| remaining_participants(world));
@@ -365,27 +365,34 @@ fn wait_until_empty(world: &World) -> Result<(Vec<Holding>, Option<String>)> {
 fn remaining_participants(world: &World) -> String {
     let rooms = world.cluster.admin(&["rooms"]).unwrap_or_default();
     let rooms = rooms["rooms"].as_array().cloned().unwrap_or_default();
-    let mut told = Vec::new();
+    let mut description = Vec::new();
     for room in rooms {
         let name = room["name"].as_str().unwrap_or_default();
-        if room["participants"] == 0 || told.len() > 10 {
+        if room["participants"] == 0 || description.len() > 10 {
             continue;
         }
-        let people = world
+        let participants = world
             .cluster
             .admin(&["participants", name])
             .unwrap_or_default();
-        for one in people["participants"].as_array().into_iter().flatten() {
-            told.push(format!(
+        for one in participants["participants"]
+            .as_array()
+            .into_iter()
+            .flatten()
+        {
+            description.push(format!(
                 "{} in {name} at node {} ({}, epoch {})",
                 one["identity"], one["home"], one["state"], one["epoch"]
             ));
         }
     }
-    format!("participants remain after all clients left: {}", told.join(", "))
+    format!(
+        "participants remain after all clients left: {}",
+        description.join(", ")
+    )
 }
 
-fn resource_usage(world: &World) -> Result<Vec<Holding>> {
+fn resource_usage(world: &World) -> Result<Vec<ResourceUsage>> {
     let nodes = world.cluster.admin(&["nodes"])?;
     let routes = world.cluster.admin(&["routes"])?;
     let rooms = world.cluster.admin(&["rooms"])?;
@@ -401,7 +408,7 @@ fn resource_usage(world: &World) -> Result<Vec<Holding>> {
             let of_node = |route: &&Value| route["from"] == id;
             let all = routes["routes"].as_array().into_iter().flatten();
             let process = world.pid(id).unwrap_or(0);
-            Ok(Holding {
+            Ok(ResourceUsage {
                 node: id,
                 process,
                 descriptors: count_of(process, "fd"),

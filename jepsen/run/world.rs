@@ -13,15 +13,15 @@ use tempfile::TempDir;
 use testkit::cluster::{Cluster, Place, wait};
 use testkit::disk::Rack;
 
-use crate::api::{Answer, Api};
+use crate::api::{Api, CallOutcome};
 use crate::lab::Names;
 use crate::nemesis::Role;
-use crate::net::End;
-use crate::net::emulator::{Chance, Control, Emulator};
+use crate::net::Host;
+use crate::net::emulator::{Control, Emulator, Rng};
 use crate::shim::{Page, Shim};
 
 /// Timeout for a node to recover after a fault is healed.
-pub(crate) const READY_MAX: Duration = Duration::from_secs(40);
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Timeout for finding a log index whose state all nodes still retain.
 const HASHES_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of client addresses in the emulated network.
@@ -52,11 +52,11 @@ impl World {
     /// Fails if the emulator, the shim, a disk or a node cannot be set up.
     pub(crate) fn new(names: Names, count: u64, seed: u64) -> Result<Self> {
         let folder = TempDir::with_prefix("flotilla-chaos-")?;
-        let mut namespaces: Vec<(String, Vec<End>)> = (1..=count)
-            .map(|id| (names.node(id), vec![End::node(id)]))
+        let mut namespaces: Vec<(String, Vec<Host>)> = (1..=count)
+            .map(|id| (names.node(id), vec![Host::node(id)]))
             .collect();
-        let mut here = vec![End::JUDGE];
-        here.extend((0..CLIENTS).map(End::client));
+        let mut here = vec![Host::HARNESS];
+        here.extend((0..CLIENTS).map(Host::client));
         namespaces.push((names.switch(), here));
         let emulator = Emulator::start(&namespaces, seed)?;
         let shim = Shim::build(folder.path())?;
@@ -75,7 +75,7 @@ impl World {
                 None => folder.path().join(format!("disk-{id}")),
             };
             places.push(Place {
-                address: End::node(id).address().into(),
+                address: Host::node(id).address().into(),
                 namespace: Some(names.node(id)),
                 data: Some(disk.join("data")),
                 environment: shim.environment(&page, &disk),
@@ -113,17 +113,17 @@ impl World {
     }
 
     /// Returns all hosts of the emulated network.
-    pub(crate) fn ends(&self) -> Vec<End> {
-        let mut ends: Vec<End> = self.ids().map(End::node).collect();
-        ends.extend(self.client_ends());
-        ends
+    pub(crate) fn hosts(&self) -> Vec<Host> {
+        let mut hosts: Vec<Host> = self.ids().map(Host::node).collect();
+        hosts.extend(self.client_hosts());
+        hosts
     }
 
     /// Returns the hosts of the clients and the harness.
-    pub(crate) fn client_ends(&self) -> Vec<End> {
-        let mut ends = vec![End::JUDGE];
-        ends.extend((0..CLIENTS).map(End::client));
-        ends
+    pub(crate) fn client_hosts(&self) -> Vec<Host> {
+        let mut hosts = vec![Host::HARNESS];
+        hosts.extend((0..CLIENTS).map(Host::client));
+        hosts
     }
 
     fn index(id: u64) -> usize {
@@ -173,24 +173,24 @@ impl World {
     /// Waits until the node serves API requests. Fails at once if its process exits.
     pub(crate) fn wait_until_answers(&mut self, id: u64) -> Result<()> {
         let api = Api::new(&self.url(id));
-        let deadline = Instant::now() + READY_MAX;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while Instant::now() < deadline {
             if !self.is_running(id) {
-                bail!("node {id} exited: {}", self.last_words(id));
+                bail!("node {id} exited: {}", self.log_tail(id));
             }
             if matches!(
                 api.call("ListRooms", "", &json!({ "names": ["-"] })),
-                Answer::Done(_)
+                CallOutcome::Done(_)
             ) {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(30));
         }
-        bail!("node {id} does not respond within {READY_MAX:?}")
+        bail!("node {id} does not respond within {RECOVERY_TIMEOUT:?}")
     }
 
     /// Returns the last lines of a node's log, to explain an exit.
-    pub(crate) fn last_words(&self, id: u64) -> String {
+    pub(crate) fn log_tail(&self, id: u64) -> String {
         let log = self.cluster.nodes[Self::index(id)].log();
         let lines = log.lines().rev().filter(|line| !line.trim().is_empty());
         let mut text: Vec<&str> = lines.take(3).collect();
@@ -270,7 +270,7 @@ impl World {
     ///
     /// # Errors
     /// Fails if the cluster reports no leader.
-    pub(crate) fn find(&self, role: Role, chance: &mut Chance) -> Result<u64> {
+    pub(crate) fn find(&self, role: Role, rng: &mut Rng) -> Result<u64> {
         let leader = self.leader()?;
         let ids: Vec<u64> = self.ids().collect();
         let found = match role {
@@ -295,7 +295,7 @@ impl World {
             }
         };
         let known: Vec<u64> = found.into_iter().filter(|id| ids.contains(id)).collect();
-        Ok(*chance.pick(if known.is_empty() { &ids } else { &known }))
+        Ok(*rng.pick(if known.is_empty() { &ids } else { &known }))
     }
 
     /// Waits for a Raft leader and returns its ID.
@@ -353,7 +353,7 @@ impl World {
     ///
     /// # Errors
     /// Fails if a node exits or does not recover within `limit`.
-    pub(crate) fn wait_until_whole(&mut self, limit: Duration) -> Result<()> {
+    pub(crate) fn wait_until_recovered(&mut self, limit: Duration) -> Result<()> {
         let deadline = Instant::now() + limit;
         for id in self.ids() {
             let api = Api::new(&self.url(id));
@@ -361,12 +361,12 @@ impl World {
             let body = json!({ "name": name, "metadata": "whole", "emptyTimeout": 7200 });
             loop {
                 let last = match api.call("CreateRoom", &name, &body) {
-                    Answer::Done(_) => break,
-                    Answer::Refused(code, text) => format!("{code}: {text}"),
-                    Answer::Unknown(text) => text,
+                    CallOutcome::Done(_) => break,
+                    CallOutcome::Refused(code, text) => format!("{code}: {text}"),
+                    CallOutcome::Unknown(text) => text,
                 };
                 if !self.is_running(id) {
-                    bail!("node {id} exited: {}", self.last_words(id));
+                    bail!("node {id} exited: {}", self.log_tail(id));
                 }
                 if Instant::now() > deadline {
                     bail!("node {id} does not write again within {limit:?}: {last}");
@@ -416,11 +416,11 @@ impl World {
     /// Describes the faults that are still active after healing.
     pub(crate) fn leftovers(&mut self) -> Result<Vec<String>> {
         let mut found = Vec::new();
-        if !self.control.is_calm() {
+        if !self.control.is_fault_free() {
             found.push("a link is still impaired".to_owned());
         }
         for id in self.ids() {
-            if !self.page(id)?.is_calm()? {
+            if !self.page(id)?.is_fault_free()? {
                 found.push(format!("node {id}'s clock or disk fault is still active"));
             }
             if !self.is_running(id) {
@@ -431,7 +431,7 @@ impl World {
     }
 
     /// Copies the nodes' logs.
-    pub(crate) fn keep_logs(&self, folder: &std::path::Path) -> Result<()> {
+    pub(crate) fn save_logs(&self, folder: &std::path::Path) -> Result<()> {
         std::fs::create_dir_all(folder)?;
         for node in &self.cluster.nodes {
             std::fs::write(folder.join(format!("node-{}.txt", node.id)), node.log())?;

@@ -1,8 +1,8 @@
-/* Stands between a node and the C library: the wall clock may be wrong, and the disk may fail.
+/* Intercepts C library calls to inject wall clock and disk faults into a node.
  *
- * Loaded with LD_PRELOAD. CHAOS_PAGE names a file of one page that the harness writes while the node runs;
- * CHAOS_DISK is the folder whose files the disk's faults concern. Without the page nothing changes.
- * The monotonic clock is never touched: no kernel ever does that.
+ * Loaded with LD_PRELOAD. CHAOS_PAGE names the control page, which the harness writes while the node runs.
+ * Disk faults affect only files under CHAOS_DISK. Without a control page, all calls pass through.
+ * The monotonic clock stays unchanged, as on a real kernel.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -21,25 +21,25 @@
 #include <time.h>
 #include <unistd.h>
 
-/* Fields of the page, in the order of `shim.rs`. */
+/* Fields of the control page. The order must match `shim.rs`. */
 enum field {
   WALL_OFFSET_NS,
   WALL_DRIFT_PPM,
-  WALL_DRIFT_SINCE_NS, /* of the monotonic clock */
+  WALL_DRIFT_SINCE_NS, /* monotonic time */
   WRITE_EIO_PPM,
   SYNC_EIO_PPM,
   SYNC_DELAY_US,
   WRITE_DELAY_US,
   WRITE_ENOSPC,
   WRITE_TORN,
-  INJECTED, /* counted here */
+  INJECTED, /* number of injected disk faults, written by the shim */
   FIELDS
 };
 
 static volatile int64_t *page;
 static char disk[PATH_MAX];
 static size_t disk_length;
-static uint64_t chance = 0x2545f4914f6cdd1dULL;
+static uint64_t rng = 0x2545f4914f6cdd1dULL;
 
 static int (*real_clock)(clockid_t, struct timespec *);
 
@@ -105,13 +105,13 @@ time_t time(time_t *into) {
 
 static int hits(int64_t ppm) {
   if (ppm <= 0) return 0;
-  chance ^= chance << 13;
-  chance ^= chance >> 7;
-  chance ^= chance << 17;
-  return (int64_t)(chance % 1000000) < ppm;
+  rng ^= rng << 13;
+  rng ^= rng >> 7;
+  rng ^= rng << 17;
+  return (int64_t)(rng % 1000000) < ppm;
 }
 
-static int is_ours(int fd) {
+static int is_on_target_disk(int fd) {
   if (!page || !disk_length) return 0;
   char link[64], path[PATH_MAX];
   snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
@@ -127,19 +127,19 @@ static int injected(int error) {
   return -1;
 }
 
-/* A machine that loses its power while a write is under way: some of its sectors are on the disk,
- * others are not, and nothing comes after it. */
+/* Simulates a power loss during a write: stores only some of the sectors,
+ * then kills the process. */
 static void tear(int fd, const char *bytes, size_t count, off64_t at) {
   const size_t sector = 512;
   struct timespec now;
-  if (!page[WRITE_TORN] || count <= sector || !is_ours(fd)) return;
+  if (!page[WRITE_TORN] || count <= sector || !is_on_target_disk(fd)) return;
   __sync_fetch_and_add(&page[INJECTED], 1);
   page[WRITE_TORN] = 0;
   real_clock(CLOCK_MONOTONIC, &now);
-  chance ^= (uint64_t)now.tv_nsec << 20;
-  /* The first differs from the last, so that it is torn for sure. */
+  rng ^= (uint64_t)now.tv_nsec << 20;
+  /* Store either the first or the last sector, so that the write is always torn. */
   hits(1);
-  int first = (int)(chance & 1);
+  int first = (int)(rng & 1);
   for (size_t from = 0; from < count; from += sector) {
     size_t length = count - from < sector ? count - from : sector;
     int written = from == 0 ? first : from + sector >= count ? !first : hits(500000);
@@ -148,10 +148,10 @@ static void tear(int fd, const char *bytes, size_t count, off64_t at) {
   syscall(SYS_kill, getpid(), 9);
 }
 
-/* -1 with errno if the write fails. */
+/* Applies write faults. Returns -1 and sets errno if the write must fail. */
 static int before_write(int fd) {
   if (!page || !(page[WRITE_EIO_PPM] || page[WRITE_ENOSPC] || page[WRITE_DELAY_US])) return 0;
-  if (!is_ours(fd)) return 0;
+  if (!is_on_target_disk(fd)) return 0;
   if (page[WRITE_DELAY_US]) {
     __sync_fetch_and_add(&page[INJECTED], 1);
     usleep((useconds_t)page[WRITE_DELAY_US]);
@@ -163,8 +163,8 @@ static int before_write(int fd) {
 
 static int before_sync(int fd) {
   if (!page || !(page[SYNC_EIO_PPM] || page[SYNC_DELAY_US])) return 0;
-  if (!is_ours(fd)) return 0;
-  /* Looked at again and again, so that a stall ends when the harness heals it. */
+  if (!is_on_target_disk(fd)) return 0;
+  /* Reread the delay every millisecond, so that a stall ends when the harness heals it. */
   for (int64_t waited = 0; waited < page[SYNC_DELAY_US]; waited += 1000) {
     if (waited == 0) __sync_fetch_and_add(&page[INJECTED], 1);
     usleep(1000);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::packet::{Datagram, Hardware};
+use super::packet::{Datagram, MacAddress};
 use crate::lab::Names;
 
 /// Snapshot length in bytes. It covers whole audio and RTCP packets, and the start of video
@@ -160,13 +160,13 @@ fn parse(at: f64, bytes: &[u8]) -> Option<Datagram> {
     if udp.len() < 8 {
         return None;
     }
-    let mut hardware = [0; 6];
-    hardware.copy_from_slice(&link[12..18]);
+    let mut mac = [0; 6];
+    mac.copy_from_slice(&link[12..18]);
     let address = |at: usize| Ipv4Addr::new(ip[at], ip[at + 1], ip[at + 2], ip[at + 3]);
     let port = |at: usize| u16::from_be_bytes([udp[at], udp[at + 1]]);
     Some(Datagram {
         at,
-        hardware: Hardware(hardware),
+        mac: MacAddress(mac),
         from: SocketAddrV4::new(address(12), port(0)),
         to: SocketAddrV4::new(address(16), port(2)),
         length: usize::from(port(4)).saturating_sub(8),
@@ -218,7 +218,7 @@ mod tests {
             (datagram.length, &datagram.payload[..]),
             (3, &[1, 2, 3][..])
         );
-        assert_eq!(datagram.hardware, Hardware([2, 0, 0, 0, 0, 9]));
+        assert_eq!(datagram.mac, MacAddress([2, 0, 0, 0, 0, 9]));
         assert!((datagram.at - 1_700_000_000.25).abs() < 1e-3);
         assert!(reader.next()?.is_none());
         Ok(())

@@ -27,7 +27,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use serde::Serialize;
 
-use super::packet::{Check, Datagram, Hardware, Meaning};
+use super::packet::{BindingRequest, Datagram, MacAddress, PacketKind};
 
 /// Maximum number of descriptions per list. Further findings are only counted.
 const LISTED_MAX: usize = 20;
@@ -58,7 +58,7 @@ pub(crate) struct Findings {
     /// Number of truncated SRTCP packets, whose index is unknown.
     pub(crate) unreadable: u64,
     /// Number of packets that a previous home proxied for the new home.
-    pub(crate) lent: u64,
+    pub(crate) proxied: u64,
     /// Changes of the node that serves a client.
     pub(crate) moves: u64,
     pub(crate) index_reused: u64,
@@ -69,7 +69,7 @@ pub(crate) struct Findings {
 
 impl Findings {
     /// Returns true if no index was reused and no previous home sent after a new one.
-    pub(crate) fn hold(&self) -> bool {
+    pub(crate) fn passed(&self) -> bool {
         self.index_reused == 0 && self.older_after_newer == 0
     }
 }
@@ -86,7 +86,7 @@ enum Stream {
 
 /// A client's current home node.
 struct Home {
-    node: Hardware,
+    node: MacAddress,
     /// Number of the datagram with which the node became the home.
     since: u64,
 }
@@ -100,7 +100,7 @@ struct Sessions {
 }
 
 /// The wire checker's state. It consumes datagrams in capture order.
-pub(crate) struct Proof {
+pub(crate) struct WireChecker {
     is_node: fn(Ipv4Addr) -> bool,
     findings: Findings,
     datagrams: u64,
@@ -122,17 +122,17 @@ pub(crate) struct Proof {
     /// The ICE sessions between a client's and a node's address.
     sessions: HashMap<(SocketAddrV4, SocketAddrV4), Sessions>,
     /// The nodes that responded in each ICE session, in order.
-    answered: HashMap<(Ipv4Addr, String), Vec<Hardware>>,
-    homes: HashMap<Ipv4Addr, (Home, Vec<Hardware>)>,
+    answered: HashMap<(Ipv4Addr, String), Vec<MacAddress>>,
+    homes: HashMap<Ipv4Addr, (Home, Vec<MacAddress>)>,
     /// Per node and stream, the highest index that the node sent itself and the first that it
     /// proxied.
-    sent: HashMap<(Hardware, Generation, Stream), SentRange>,
+    sent: HashMap<(MacAddress, Generation, Stream), SentRange>,
     /// Highest DTLS sequence number sent to each client address.
     records: HashMap<SocketAddrV4, u64>,
     /// RTCP streams, each with the node that first sent it.
-    first_reporters: HashSet<(Hardware, Generation, Stream)>,
+    first_reporters: HashSet<(MacAddress, Generation, Stream)>,
     /// The datagram number from which a node proxies a client's path.
-    proxies: HashMap<(Hardware, Ipv4Addr), u64>,
+    proxies: HashMap<(MacAddress, Ipv4Addr), u64>,
     /// Each client's recent events, and whether they have been reported.
     traces: HashMap<Ipv4Addr, (VecDeque<String>, bool)>,
 }
@@ -143,7 +143,7 @@ struct SentRange {
     proxied_from: Option<u64>,
 }
 
-impl Proof {
+impl WireChecker {
     /// Creates a checker. `is_node` distinguishes node addresses from client addresses.
     pub(crate) fn new(is_node: fn(Ipv4Addr) -> bool) -> Self {
         Self {
@@ -178,19 +178,19 @@ impl Proof {
     pub(crate) fn handle(&mut self, datagram: &Datagram) {
         self.datagrams += 1;
         let down = (self.is_node)(*datagram.from.ip());
-        match (datagram.meaning(), down) {
-            (Meaning::Check(check), false) => self.check(datagram, check),
-            (Meaning::Answer(transaction), true) => self.answer(datagram, transaction),
-            (Meaning::Hello(random), false) => self.hello(datagram.from, random),
-            (Meaning::Rtp { ssrc, sequence }, true) => self.media(datagram, ssrc, sequence),
-            (Meaning::Rtcp { ssrc, index }, true) => self.report(datagram, ssrc, index),
-            (Meaning::Dtls(record), true) => self.record(datagram, record),
+        match (datagram.classify(), down) {
+            (PacketKind::BindingRequest(check), false) => self.check(datagram, check),
+            (PacketKind::BindingSuccess(transaction), true) => self.answer(datagram, transaction),
+            (PacketKind::ClientHello(random), false) => self.hello(datagram.from, random),
+            (PacketKind::Rtp { ssrc, sequence }, true) => self.media(datagram, ssrc, sequence),
+            (PacketKind::Rtcp { ssrc, index }, true) => self.report(datagram, ssrc, index),
+            (PacketKind::Dtls(record), true) => self.record(datagram, record),
             _ => {}
         }
     }
 
     fn record(&mut self, datagram: &Datagram, record: Option<u64>) {
-        let path = (datagram.hardware, *datagram.to.ip());
+        let path = (datagram.mac, *datagram.to.ip());
         if let Some(record) = record {
             let highest = self.records.entry(datagram.to).or_insert(record);
             let is_jump = record >= *highest + RECORD_JUMP;
@@ -204,7 +204,7 @@ impl Proof {
         }
     }
 
-    fn check(&mut self, datagram: &Datagram, check: Check) {
+    fn check(&mut self, datagram: &Datagram, check: BindingRequest) {
         let key = (datagram.from, check.transaction);
         self.unanswered.insert(key, (check.session, self.datagrams));
     }
@@ -216,8 +216,8 @@ impl Proof {
         let key = (datagram.to, datagram.from);
         let named = (*datagram.to.ip(), session.clone());
         let nodes = self.answered.entry(named).or_default();
-        if !nodes.contains(&datagram.hardware) {
-            nodes.push(datagram.hardware);
+        if !nodes.contains(&datagram.mac) {
+            nodes.push(datagram.mac);
         }
         let sessions = self.sessions.entry(key).or_default();
         if sessions.known.insert(session.clone()) {
@@ -264,7 +264,7 @@ impl Proof {
         };
         let stream = Stream::Rtcp(ssrc);
         let generation = self.generation(datagram, stream);
-        let key = (datagram.hardware, generation, stream);
+        let key = (datagram.mac, generation, stream);
         if !self.highest.contains_key(&(generation, stream)) {
             self.first_reporters.insert(key);
         }
@@ -288,8 +288,8 @@ impl Proof {
         let highest = self.highest.entry((generation, stream)).or_insert(index);
         let is_jump = index >= *highest + INDEX_JUMP;
         *highest = (*highest).max(index);
-        let path = (datagram.hardware, client);
-        let key = (datagram.hardware, generation, stream);
+        let path = (datagram.mac, client);
+        let key = (datagram.mac, generation, stream);
         let own = SentRange {
             own: index,
             proxied_from: None,
@@ -303,7 +303,7 @@ impl Proof {
         {
             // The proxy has become the client's home again.
             self.proxies.remove(&path);
-            let of_client = |known: &(Hardware, Generation, Stream)| {
+            let of_client = |known: &(MacAddress, Generation, Stream)| {
                 known.0 != path.0 || known.1 != generation
             };
             self.sent.retain(|known, _| of_client(known));
@@ -316,7 +316,11 @@ impl Proof {
                 self.sent.insert(key, own);
                 false
             }
-            Some(SentRange { proxied_from, .. }) if proxied_from.is_some_and(|from| index >= from) => true,
+            Some(SentRange { proxied_from, .. })
+                if proxied_from.is_some_and(|from| index >= from) =>
+            {
+                true
+            }
             Some(sent) if index >= sent.own + INDEX_JUMP => {
                 sent.proxied_from = Some(index.saturating_sub(INDEX_JUMP / 2));
                 self.proxies.entry(path).or_insert(self.datagrams);
@@ -327,7 +331,7 @@ impl Proof {
                 false
             }
         };
-        self.findings.lent += u64::from(is_proxied);
+        self.findings.proxied += u64::from(is_proxied);
         is_proxied
     }
 
@@ -376,16 +380,22 @@ impl Proof {
         self.findings.continued += 1;
         if self.findings.inherited_keys.len() < LISTED_MAX {
             let (at, from, client) = (datagram.at, datagram.from, datagram.to);
-            let told = format!(
+            let description = format!(
                 "{at:.3} {from} -> {client}: {stream:?} of key {}",
                 generation.0
             );
-            self.findings.inherited_keys.push(told);
+            self.findings.inherited_keys.push(description);
         }
         self.generations.insert(datagram.to, (generation, None));
     }
 
-    fn check_index(&mut self, generation: Generation, stream: Stream, index: u64, datagram: &Datagram) {
+    fn check_index(
+        &mut self,
+        generation: Generation,
+        stream: Stream,
+        index: u64,
+        datagram: &Datagram,
+    ) {
         let digest = datagram.digest();
         let before = self.digests.insert((generation, stream, index), digest);
         if before.is_some_and(|before| before != digest) {
@@ -401,7 +411,7 @@ impl Proof {
     /// true.
     fn takes_over(&mut self, datagram: &Datagram) -> bool {
         let home = self.homes.get(datagram.to.ip());
-        let takes_over = home.is_some_and(|(home, _)| home.node != datagram.hardware);
+        let takes_over = home.is_some_and(|(home, _)| home.node != datagram.mac);
         if takes_over {
             self.set_home(datagram);
         }
@@ -410,7 +420,7 @@ impl Proof {
 
     /// Makes the sender the client's home.
     fn set_home(&mut self, datagram: &Datagram) {
-        let (client, node) = (*datagram.to.ip(), datagram.hardware);
+        let (client, node) = (*datagram.to.ip(), datagram.mac);
         let since = self.datagrams;
         let home = Home { node, since };
         match self.homes.entry(client) {
@@ -426,7 +436,7 @@ impl Proof {
                 self.findings.moves += 1;
             }
         }
-        self.trace_event(datagram, &format!("serves, by {:?}", datagram.meaning()));
+        self.trace_event(datagram, &format!("serves, by {:?}", datagram.classify()));
     }
 
     /// Adds an event to the client's trace.
@@ -435,7 +445,7 @@ impl Proof {
         if trace.len() == TRACE_LENGTH {
             trace.pop_front();
         }
-        let node = datagram.hardware.0[5];
+        let node = datagram.mac.0[5];
         trace.push_back(format!(
             "{:.3} {} ({node}) to port {} {what}",
             datagram.at,
@@ -461,7 +471,7 @@ impl Proof {
             let session = self.sessions.get(&(datagram.to, datagram.from))?;
             let nodes = self.answered.get(&(client, session.newest.clone()))?;
             let rank = |node| nodes.iter().position(|answered| *answered == node);
-            Some(rank(datagram.hardware)? > rank(home.node)?)
+            Some(rank(datagram.mac)? > rank(home.node)?)
         };
         later().unwrap_or(false)
     }
@@ -469,7 +479,7 @@ impl Proof {
     /// Returns true if the sender proxies the client's path. Responding after the current home in
     /// the same ICE session marks a proxy.
     fn is_proxy(&mut self, datagram: &Datagram) -> bool {
-        let path = (datagram.hardware, *datagram.to.ip());
+        let path = (datagram.mac, *datagram.to.ip());
         if self.proxies.contains_key(&path) {
             return true;
         }
@@ -486,10 +496,10 @@ impl Proof {
     fn check_sender(&mut self, datagram: &Datagram) {
         let client = *datagram.to.ip();
         if let Some((home, earlier)) = self.homes.get(&client) {
-            if home.node == datagram.hardware {
+            if home.node == datagram.mac {
                 return;
             }
-            if earlier.contains(&datagram.hardware) && !self.has_returned(datagram, home.since) {
+            if earlier.contains(&datagram.mac) && !self.has_returned(datagram, home.since) {
                 self.report_stale_home(datagram);
                 return;
             }
@@ -511,7 +521,7 @@ impl Proof {
             datagram.at,
             datagram.from,
             datagram.to,
-            datagram.meaning()
+            datagram.classify()
         ));
     }
 

@@ -7,14 +7,14 @@ use std::net::SocketAddrV4;
 
 /// The sender's MAC address. It distinguishes nodes that hold the same floating IP in turn.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub(crate) struct Hardware(pub(crate) [u8; 6]);
+pub(crate) struct MacAddress(pub(crate) [u8; 6]);
 
 /// A captured UDP datagram.
 #[derive(Clone, Debug)]
 pub(crate) struct Datagram {
     /// Seconds since 1970.
     pub(crate) at: f64,
-    pub(crate) hardware: Hardware,
+    pub(crate) mac: MacAddress,
     pub(crate) from: SocketAddrV4,
     pub(crate) to: SocketAddrV4,
     /// Original payload length in bytes.
@@ -27,14 +27,14 @@ impl fmt::Display for Datagram {
     /// Formats time, source, last MAC byte, destination and packet kind.
     fn fmt(&self, line: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { at, from, to, .. } = self;
-        let (interface, meaning) = (self.hardware.0[5], self.meaning());
-        write!(line, "{at:.3} {from} ({interface}) -> {to} {meaning:?}")
+        let (interface, kind) = (self.mac.0[5], self.classify());
+        write!(line, "{at:.3} {from} ({interface}) -> {to} {kind:?}")
     }
 }
 
 /// A client's STUN binding request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Check {
+pub(crate) struct BindingRequest {
     pub(crate) transaction: [u8; 12],
     /// The node's ufrag, which identifies the ICE session. It is the first part of USERNAME (RFC
     /// 8445 §7.2.2).
@@ -43,13 +43,13 @@ pub(crate) struct Check {
 
 /// A datagram's protocol and cleartext header fields.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Meaning {
+pub(crate) enum PacketKind {
     /// A STUN request.
-    Check(Check),
+    BindingRequest(BindingRequest),
     /// A STUN success response, with its transaction ID.
-    Answer([u8; 12]),
+    BindingSuccess([u8; 12]),
     /// The start of a DTLS handshake, with the client's random.
-    Hello([u8; 32]),
+    ClientHello([u8; 32]),
     /// An SRTP packet.
     Rtp { ssrc: u32, sequence: u16 },
     /// An SRTCP packet. The index is in its last four bytes, so it is `None` if the capture is
@@ -72,8 +72,8 @@ fn record(bytes: &[u8]) -> Option<u64> {
 
 impl Datagram {
     /// Classifies the datagram.
-    pub(crate) fn meaning(&self) -> Meaning {
-        self.parse().unwrap_or(Meaning::Other)
+    pub(crate) fn classify(&self) -> PacketKind {
+        self.parse().unwrap_or(PacketKind::Other)
     }
 
     /// Hashes the captured payload and the original length.
@@ -83,11 +83,11 @@ impl Datagram {
         hasher.finish()
     }
 
-    fn parse(&self) -> Option<Meaning> {
+    fn parse(&self) -> Option<PacketKind> {
         let bytes = &self.payload[..];
         match *bytes.first()? {
             0..=3 => stun_message(bytes),
-            20..=63 => Some(hello(bytes).unwrap_or_else(|| Meaning::Dtls(record(bytes)))),
+            20..=63 => Some(hello(bytes).unwrap_or_else(|| PacketKind::Dtls(record(bytes)))),
             128..=191 => {
                 let number = |at: usize| -> Option<u32> {
                     Some(u32::from_be_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
@@ -99,12 +99,12 @@ impl Datagram {
                         .and_then(number)
                         // Mask the E (encrypted) flag.
                         .map(|word| word & 0x7fff_ffff);
-                    return Some(Meaning::Rtcp {
+                    return Some(PacketKind::Rtcp {
                         ssrc: number(4)?,
                         index,
                     });
                 }
-                Some(Meaning::Rtp {
+                Some(PacketKind::Rtp {
                     ssrc: number(8)?,
                     sequence: u16::from_be_bytes(bytes.get(2..4)?.try_into().ok()?),
                 })
@@ -115,14 +115,14 @@ impl Datagram {
 }
 
 /// Parses a STUN binding request or success response (RFC 8489 §5).
-fn stun_message(bytes: &[u8]) -> Option<Meaning> {
+fn stun_message(bytes: &[u8]) -> Option<PacketKind> {
     const REQUEST: [u8; 2] = [0, 1];
     const SUCCESS: [u8; 2] = [1, 1];
     const USERNAME: u16 = 6;
     let transaction = bytes.get(8..20)?.try_into().ok()?;
     let kind = bytes.get(..2)?;
     if kind == SUCCESS {
-        return Some(Meaning::Answer(transaction));
+        return Some(PacketKind::BindingSuccess(transaction));
     }
     if kind != REQUEST {
         return None;
@@ -135,7 +135,7 @@ fn stun_message(bytes: &[u8]) -> Option<Meaning> {
         if kind == USERNAME {
             let user = String::from_utf8_lossy(value);
             let (session, _) = user.split_once(':')?;
-            return Some(Meaning::Check(Check {
+            return Some(PacketKind::BindingRequest(BindingRequest {
                 transaction,
                 session: session.to_owned(),
             }));
@@ -146,7 +146,7 @@ fn stun_message(bytes: &[u8]) -> Option<Meaning> {
 }
 
 /// Parses the first fragment of a DTLS ClientHello.
-fn hello(bytes: &[u8]) -> Option<Meaning> {
+fn hello(bytes: &[u8]) -> Option<PacketKind> {
     const HANDSHAKE: u8 = 22;
     const CLIENT_HELLO: u8 = 1;
     let fragment_offset = bytes.get(19..22)?;
@@ -154,7 +154,7 @@ fn hello(bytes: &[u8]) -> Option<Meaning> {
     {
         return None;
     }
-    Some(Meaning::Hello(bytes.get(27..59)?.try_into().ok()?))
+    Some(PacketKind::ClientHello(bytes.get(27..59)?.try_into().ok()?))
 }
 
 #[cfg(test)]
@@ -172,7 +172,7 @@ pub(crate) mod tests {
         };
         Datagram {
             at,
-            hardware: Hardware([2, 0, 0, 0, 0, if down { node } else { 101 }]),
+            mac: MacAddress([2, 0, 0, 0, 0, if down { node } else { 101 }]),
             from,
             to,
             length: payload.len(),
@@ -223,37 +223,43 @@ pub(crate) mod tests {
         bytes
     }
 
-    fn meaning(payload: Vec<u8>) -> Meaning {
-        datagram(0.0, 1, 1, true, payload).meaning()
+    fn classify(payload: Vec<u8>) -> PacketKind {
+        datagram(0.0, 1, 1, true, payload).classify()
     }
 
     #[test]
     fn classifies_stun_dtls_srtp_and_srtcp() {
-        let check = Check {
+        let check = BindingRequest {
             transaction: [3; 12],
             session: "abc".to_owned(),
         };
-        assert_eq!(meaning(stun("abc:defg", 3)), Meaning::Check(check));
-        assert_eq!(meaning(answer(3)), Meaning::Answer([3; 12]));
-        assert_eq!(meaning(client_hello(9)), Meaning::Hello([9; 32]));
         assert_eq!(
-            meaning(rtp(7, 8, &[1])),
-            Meaning::Rtp {
+            classify(stun("abc:defg", 3)),
+            PacketKind::BindingRequest(check)
+        );
+        assert_eq!(classify(answer(3)), PacketKind::BindingSuccess([3; 12]));
+        assert_eq!(classify(client_hello(9)), PacketKind::ClientHello([9; 32]));
+        assert_eq!(
+            classify(rtp(7, 8, &[1])),
+            PacketKind::Rtp {
                 ssrc: 7,
                 sequence: 8
             }
         );
-        let report = Meaning::Rtcp {
+        let report = PacketKind::Rtcp {
             ssrc: 7,
             index: Some(99),
         };
-        assert_eq!(meaning(rtcp(7, 99, &[1; 20])), report);
-        assert_eq!(meaning(vec![23, 0xfe, 0xfd]), Meaning::Dtls(None));
+        assert_eq!(classify(rtcp(7, 99, &[1; 20])), report);
+        assert_eq!(classify(vec![23, 0xfe, 0xfd]), PacketKind::Dtls(None));
         let mut record = vec![23, 0xfe, 0xfd, 0, 1, 0, 0, 1, 0, 0, 7];
-        assert_eq!(meaning(record.clone()), Meaning::Dtls(Some((1 << 24) + 7)));
+        assert_eq!(
+            classify(record.clone()),
+            PacketKind::Dtls(Some((1 << 24) + 7))
+        );
         record[4] = 0;
-        assert_eq!(meaning(record), Meaning::Dtls(None));
-        assert_eq!(meaning(vec![]), Meaning::Other);
+        assert_eq!(classify(record), PacketKind::Dtls(None));
+        assert_eq!(classify(vec![]), PacketKind::Other);
     }
 
     #[test]
@@ -261,8 +267,8 @@ pub(crate) mod tests {
         let mut cut = datagram(0.0, 1, 1, true, rtcp(7, 99, &[1; 20]));
         cut.payload.truncate(16);
         assert_eq!(
-            cut.meaning(),
-            Meaning::Rtcp {
+            cut.classify(),
+            PacketKind::Rtcp {
                 ssrc: 7,
                 index: None
             }
@@ -279,7 +285,7 @@ pub(crate) mod tests {
             rtcp(7, 9, &[1; 20]),
         ] {
             for length in 0..whole.len() {
-                let _ = meaning(whole[..length].to_vec());
+                let _ = classify(whole[..length].to_vec());
             }
         }
     }

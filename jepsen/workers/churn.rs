@@ -12,10 +12,10 @@ use testkit::client::Client;
 use testkit::token;
 
 use super::stream::options;
-use super::{Process, Shift, on_thread};
-use crate::api::{Answer, Api};
+use super::{Process, WorkerContext, on_thread};
+use crate::api::{Api, CallOutcome};
 use crate::history::Kind;
-use crate::net::End;
+use crate::net::Host;
 
 /// Number of participants that stay connected per node.
 const CONNECTED_PER_NODE: usize = 2;
@@ -34,15 +34,15 @@ pub(crate) fn room(seed: u64) -> String {
 
 /// Starts the churn worker for one node.
 pub(crate) fn start(
-    shift: &Shift,
+    context: &WorkerContext,
     node: u64,
     urls: &[(u64, String)],
     seed: u64,
 ) -> std::io::Result<Churn> {
-    shift.register_worker();
+    context.register_worker();
     let worker = Worker {
-        process: shift.process(node),
-        shift: shift.clone(),
+        process: context.process(node),
+        context: context.clone(),
         node,
         urls: urls.to_vec(),
         room: room(seed),
@@ -52,7 +52,7 @@ pub(crate) fn start(
 }
 
 struct Worker {
-    shift: Shift,
+    context: WorkerContext,
     process: Process,
     node: u64,
     urls: Vec<(u64, String)>,
@@ -63,7 +63,7 @@ struct Worker {
 impl Worker {
     async fn run(mut self) -> BTreeSet<String> {
         let mut count = 0;
-        while self.shift.goes_on() {
+        while self.context.is_running() {
             count += 1;
             self.join(&format!("{}-{}-{count}", self.room, self.node))
                 .await;
@@ -80,8 +80,8 @@ impl Worker {
             .filter(|(_, client)| client.is_connected())
             .map(|(identity, _)| identity.clone())
             .collect();
-        self.shift.finish_worker();
-        self.shift.released().await;
+        self.context.finish_worker();
+        self.context.released().await;
         for (_, client) in self.connected {
             client.leave().await;
         }
@@ -91,7 +91,7 @@ impl Worker {
     async fn join(&mut self, identity: &str) {
         let action = self.process.begin("join", "", identity);
         let token = token::join(&self.room, identity, &json!({}));
-        let end = End::client(100 + usize::try_from(self.node).unwrap_or(0));
+        let end = Host::client(100 + usize::try_from(self.node).unwrap_or(0));
         let mut config = options(&self.urls, self.node, token, end);
         config.auto_subscribe = false;
         let client = match Client::connect(config).await {
@@ -141,7 +141,7 @@ impl Worker {
             while std::time::Instant::now() < deadline {
                 for step in 0..urls.len() {
                     let api = Api::new(&urls[(own + step) % urls.len()]);
-                    if let Answer::Refused(code, _) = api.call("GetParticipant", &room, &body)
+                    if let CallOutcome::Refused(code, _) = api.call("GetParticipant", &room, &body)
                         && code == "not_found"
                     {
                         return true;

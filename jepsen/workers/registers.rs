@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Process, Shift};
-use crate::api::{Answer, Api};
+use super::{Process, WorkerContext};
+use crate::api::{Api, CallOutcome};
 use crate::check::registers::{ABSENT, ROOMS};
 use crate::history::Kind;
-use crate::net::emulator::Chance;
+use crate::net::emulator::Rng;
 
 /// Number of operations after which a room key is replaced.
 const OPERATIONS_PER_KEY: u64 = 130;
@@ -31,7 +31,7 @@ const PAUSE_MS: u64 = 45;
 pub(crate) struct Registers {
     prefix: String,
     rooms: Mutex<Vec<Arc<RoomKey>>>,
-    people: Mutex<BTreeMap<String, ParticipantKey>>,
+    participants: Mutex<BTreeMap<String, ParticipantKey>>,
     acknowledged: Mutex<BTreeSet<String>>,
     created: AtomicU64,
     written: AtomicU64,
@@ -57,7 +57,7 @@ impl Registers {
         Self {
             prefix: prefix.to_owned(),
             rooms: Mutex::default(),
-            people: Mutex::default(),
+            participants: Mutex::default(),
             acknowledged: Mutex::default(),
             created: AtomicU64::new(0),
             written: AtomicU64::new(0),
@@ -65,24 +65,24 @@ impl Registers {
     }
 
     /// Starts using a participant's metadata as a register. The identity must never be reused.
-    pub(crate) fn add_person(&self, identity: &str, room: &str) {
-        let mut people = self.people.lock().expect("no holder panics");
+    pub(crate) fn add_participant(&self, identity: &str, room: &str) {
+        let mut participants = self.participants.lock().expect("lock is not poisoned");
         let participant = ParticipantKey {
             identity: identity.to_owned(),
             room: room.to_owned(),
             is_written: Arc::default(),
         };
-        people.insert(identity.to_owned(), participant);
+        participants.insert(identity.to_owned(), participant);
     }
 
     /// Stops using a participant's metadata as a register.
-    pub(crate) fn remove_person(&self, identity: &str) {
-        let mut people = self.people.lock().expect("no holder panics");
-        people.remove(identity);
+    pub(crate) fn remove_participant(&self, identity: &str) {
+        let mut participants = self.participants.lock().expect("lock is not poisoned");
+        participants.remove(identity);
     }
 
     /// Takes the final read of every room key through each node, to reveal lost writes.
-    pub(crate) fn read_all(&self, shift: &Shift, urls: &[(u64, String)]) {
+    pub(crate) fn read_all(&self, context: &WorkerContext, urls: &[(u64, String)]) {
         let created = self.created.load(Ordering::Relaxed);
         for (node, url) in urls {
             let api = Api::new(url);
@@ -93,7 +93,7 @@ impl Registers {
                 .iter()
                 .filter(|name| exists.contains(*name))
                 .map(|name| {
-                    let process = shift.process(*node);
+                    let process = context.process(*node);
                     (
                         name,
                         process.begin("read", &format!("{ROOMS}{name}"), ""),
@@ -101,7 +101,8 @@ impl Registers {
                     )
                 })
                 .collect();
-            let Answer::Done(listed) = api.call("ListRooms", "", &json!({ "names": names })) else {
+            let CallOutcome::Done(listed) = api.call("ListRooms", "", &json!({ "names": names }))
+            else {
                 for (_, action, mut own) in actions {
                     own.end(&action, Kind::Fail, None, Some("no response".to_owned()));
                 }
@@ -129,7 +130,10 @@ impl Registers {
 
     /// Keys whose creation was acknowledged.
     fn known(&self) -> BTreeSet<String> {
-        self.acknowledged.lock().expect("no holder panics").clone()
+        self.acknowledged
+            .lock()
+            .expect("lock is not poisoned")
+            .clone()
     }
 
     fn value(&self) -> String {
@@ -137,25 +141,25 @@ impl Registers {
     }
 
     /// Picks a random room key. Returns `None` if the caller should create one first.
-    fn room(&self, chance: &mut Chance) -> Option<Arc<RoomKey>> {
-        let mut rooms = self.rooms.lock().expect("no holder panics");
+    fn room(&self, rng: &mut Rng) -> Option<Arc<RoomKey>> {
+        let mut rooms = self.rooms.lock().expect("lock is not poisoned");
         rooms.retain(|key| key.used.load(Ordering::Relaxed) < OPERATIONS_PER_KEY);
         if rooms.len() < KEYS {
             return None;
         }
-        Some(chance.pick(&rooms).clone())
+        Some(rng.pick(&rooms).clone())
     }
 
-    fn participant(&self, chance: &mut Chance) -> Option<ParticipantKey> {
-        let people = self.people.lock().expect("no holder panics");
-        let all: Vec<&ParticipantKey> = people.values().collect();
-        (!all.is_empty()).then(|| (*chance.pick(&all)).clone())
+    fn participant(&self, rng: &mut Rng) -> Option<ParticipantKey> {
+        let participants = self.participants.lock().expect("lock is not poisoned");
+        let all: Vec<&ParticipantKey> = participants.values().collect();
+        (!all.is_empty()).then(|| (*rng.pick(&all)).clone())
     }
 }
 
 /// Starts workers, `per_node` for each of the nodes at these URLs.
 pub(crate) fn start(
-    shift: &Shift,
+    context: &WorkerContext,
     registers: &Arc<Registers>,
     urls: &[(u64, String)],
     per_node: u64,
@@ -165,11 +169,11 @@ pub(crate) fn start(
     for (node, url) in urls {
         for number in 0..per_node {
             let mut worker = Worker {
-                shift: shift.clone(),
+                context: context.clone(),
                 registers: registers.clone(),
                 api: Api::new(url),
-                process: shift.process(*node),
-                chance: Chance(seed ^ (node * 1000 + number)),
+                process: context.process(*node),
+                rng: Rng(seed ^ (node * 1000 + number)),
             };
             let thread = std::thread::Builder::new().name(format!("register-{node}-{number}"));
             workers.push(thread.spawn(move || worker.run())?);
@@ -179,26 +183,26 @@ pub(crate) fn start(
 }
 
 struct Worker {
-    shift: Shift,
+    context: WorkerContext,
     registers: Arc<Registers>,
     api: Api,
     process: Process,
-    chance: Chance,
+    rng: Rng,
 }
 
 impl Worker {
     fn run(&mut self) {
-        while self.shift.goes_on() {
-            let on_participant = self.chance.below(4) == 0;
-            match self.registers.participant(&mut self.chance) {
+        while self.context.is_running() {
+            let on_participant = self.rng.below(4) == 0;
+            match self.registers.participant(&mut self.rng) {
                 Some(participant) if on_participant => self.participant(&participant),
-                _ => match self.registers.room(&mut self.chance) {
+                _ => match self.registers.room(&mut self.rng) {
                     Some(key) => self.room(&key),
                     None => self.create(),
                 },
             }
-            let pause = PAUSE_MS / 2 + self.chance.below(PAUSE_MS);
-            self.shift.pause(Duration::from_millis(pause));
+            let pause = PAUSE_MS / 2 + self.rng.below(PAUSE_MS);
+            self.context.pause(Duration::from_millis(pause));
         }
     }
 
@@ -212,13 +216,17 @@ impl Worker {
             .process
             .begin("write", &format!("{ROOMS}{name}"), &value);
         match self.api.call("CreateRoom", &name, &body) {
-            Answer::Done(room) => {
+            CallOutcome::Done(room) => {
                 let version = room_version(&room);
                 self.process.end(&action, Kind::Ok, version, None);
-                let mut acknowledged = self.registers.acknowledged.lock().expect("no holder panics");
+                let mut acknowledged = self
+                    .registers
+                    .acknowledged
+                    .lock()
+                    .expect("lock is not poisoned");
                 acknowledged.insert(name.clone());
                 drop(acknowledged);
-                let mut rooms = self.registers.rooms.lock().expect("no holder panics");
+                let mut rooms = self.registers.rooms.lock().expect("lock is not poisoned");
                 rooms.push(Arc::new(RoomKey {
                     name,
                     used: AtomicU64::new(0),
@@ -228,14 +236,14 @@ impl Worker {
         }
     }
 
-    fn fail(&mut self, action: &crate::history::Action, outcome: Answer) {
+    fn fail(&mut self, action: &crate::history::Action, outcome: CallOutcome) {
         match outcome {
-            Answer::Refused(code, text) => {
+            CallOutcome::Refused(code, text) => {
                 self.process
                     .end(action, Kind::Fail, None, Some(format!("{code}: {text}")));
             }
-            Answer::Unknown(text) => self.process.end(action, Kind::Info, None, Some(text)),
-            Answer::Done(value) => self.process.end(
+            CallOutcome::Unknown(text) => self.process.end(action, Kind::Info, None, Some(text)),
+            CallOutcome::Done(value) => self.process.end(
                 action,
                 Kind::Info,
                 None,
@@ -247,13 +255,15 @@ impl Worker {
     fn room(&mut self, key: &RoomKey) {
         key.used.fetch_add(1, Ordering::Relaxed);
         let name = format!("{ROOMS}{}", key.name);
-        if self.chance.below(2) == 0 {
+        if self.rng.below(2) == 0 {
             let action = self.process.begin("read", &name, "");
             let outcome = self
                 .api
                 .call("ListRooms", "", &json!({ "names": [key.name] }));
             match outcome {
-                Answer::Done(listed) => self.finish_read(action, &listed["rooms"][0], room_version),
+                CallOutcome::Done(listed) => {
+                    self.finish_read(action, &listed["rooms"][0], room_version)
+                }
                 outcome => self.fail(&action, outcome),
             }
             return;
@@ -262,9 +272,11 @@ impl Worker {
         let body = json!({ "room": key.name, "metadata": value });
         let action = self.process.begin("write", &name, &value);
         match self.api.call("UpdateRoomMetadata", &key.name, &body) {
-            Answer::Done(room) => self.finish_write(&action, &room, room_version(&room)),
+            CallOutcome::Done(room) => self.finish_write(&action, &room, room_version(&room)),
             // The room's creation was acknowledged and no worker deletes it, so it was lost.
-            Answer::Refused(code, _) if code == "not_found" => self.record_missing(&action, &name),
+            CallOutcome::Refused(code, _) if code == "not_found" => {
+                self.record_missing(&action, &name)
+            }
             outcome => self.fail(&action, outcome),
         }
     }
@@ -277,15 +289,19 @@ impl Worker {
         } = participant;
         let was_written = is_written.load(Ordering::Acquire);
         let name = format!("participant {identity}");
-        if self.chance.below(2) == 0 {
+        if self.rng.below(2) == 0 {
             let body = json!({ "room": room, "identity": identity });
             let action = self.process.begin("read", &name, "");
             match self.api.call("GetParticipant", room, &body) {
-                Answer::Done(participant) if text(&participant["metadata"]).is_empty() && !was_written => {
+                CallOutcome::Done(participant)
+                    if text(&participant["metadata"]).is_empty() && !was_written =>
+                {
                     let failed = Some("nothing written".to_owned());
                     self.process.end(&action, Kind::Fail, None, failed);
                 }
-                Answer::Done(participant) => self.finish_read(action, &participant, participant_version),
+                CallOutcome::Done(participant) => {
+                    self.finish_read(action, &participant, participant_version)
+                }
                 outcome => self.fail(&action, outcome),
             }
             return;
@@ -294,7 +310,7 @@ impl Worker {
         let body = json!({ "room": room, "identity": identity, "metadata": value });
         let action = self.process.begin("write", &name, &value);
         match self.api.call("UpdateParticipant", room, &body) {
-            Answer::Done(participant) => {
+            CallOutcome::Done(participant) => {
                 self.finish_write(&action, &participant, participant_version(&participant));
                 is_written.store(true, Ordering::Release);
             }

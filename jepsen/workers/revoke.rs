@@ -12,52 +12,56 @@ use testkit::client::{Client, Message, Options};
 use testkit::token;
 
 use super::stream::options;
-use super::{Process, Shift, on_thread};
-use crate::api::{Answer, Api};
-use crate::check::revocation::LastHeard;
+use super::{Process, WorkerContext, on_thread};
+use crate::api::{Api, CallOutcome};
+use crate::check::revocation::LastDelivered;
 use crate::history::{History, Kind};
-use crate::net::End;
-use crate::net::emulator::Chance;
+use crate::net::Host;
+use crate::net::emulator::Rng;
 
 const PAUSE: Duration = Duration::from_millis(400);
 /// Timeout for a join to succeed or be rejected.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The revocation thread. It returns the send time of each participant's last delivered message.
-pub(crate) type Revoker = JoinHandle<Result<Vec<LastHeard>>>;
+pub(crate) type Revoker = JoinHandle<Result<Vec<LastDelivered>>>;
 
 /// Starts the revocation worker.
-pub(crate) fn start(shift: &Shift, urls: &[(u64, String)], seed: u64) -> std::io::Result<Revoker> {
+pub(crate) fn start(
+    context: &WorkerContext,
+    urls: &[(u64, String)],
+    seed: u64,
+) -> std::io::Result<Revoker> {
     let worker = Worker {
-        process: shift.process(1),
-        shift: shift.clone(),
+        process: context.process(1),
+        context: context.clone(),
         urls: urls.to_vec(),
         room: format!("revoke-{seed}"),
-        chance: Chance(seed ^ 0x5eed),
+        rng: Rng(seed ^ 0x5eed),
     };
     on_thread("revoke".to_owned(), move || worker.run())
 }
 
 struct Worker {
-    shift: Shift,
+    context: WorkerContext,
     process: Process,
     urls: Vec<(u64, String)>,
     room: String,
-    chance: Chance,
+    rng: Rng,
 }
 
 impl Worker {
-    async fn run(mut self) -> Vec<LastHeard> {
+    async fn run(mut self) -> Vec<LastDelivered> {
         // The listener task writes this map, and the worker reads it at the end.
         let forwarded: Arc<Mutex<BTreeMap<String, u64>>> = Arc::default();
         let listener = tokio::spawn(listen(
-            self.shift.clone(),
+            self.context.clone(),
             self.urls.clone(),
             self.room.clone(),
             forwarded.clone(),
         ));
         let mut count = 0;
-        while self.shift.goes_on() {
+        while self.context.is_running() {
             count += 1;
             if count % 3 == 0 {
                 self.forbid(&format!("muted-{count}")).await;
@@ -67,8 +71,8 @@ impl Worker {
             tokio::time::sleep(PAUSE).await;
         }
         let _ = listener.await;
-        let forwarded = forwarded.lock().expect("no holder panics");
-        let last = forwarded.iter().map(|(identity, sent_at)| LastHeard {
+        let forwarded = forwarded.lock().expect("lock is not poisoned");
+        let last = forwarded.iter().map(|(identity, sent_at)| LastDelivered {
             identity: identity.clone(),
             sent_at: *sent_at,
         });
@@ -76,8 +80,8 @@ impl Worker {
     }
 
     fn options(&mut self, token: String) -> (u64, Options) {
-        let (node, _) = self.chance.pick(&self.urls).clone();
-        let mut config = options(&self.urls, node, token, End::client(120));
+        let (node, _) = self.rng.pick(&self.urls).clone();
+        let mut config = options(&self.urls, node, token, Host::client(120));
         config.auto_subscribe = false;
         config.timeout = CONNECT_TIMEOUT;
         (node, config)
@@ -90,15 +94,16 @@ impl Worker {
         method: &'static str,
         body: serde_json::Value,
     ) -> bool {
-        let (node, url) = self.chance.pick(&self.urls).clone();
+        let (node, url) = self.rng.pick(&self.urls).clone();
         self.process.set_node(node);
         let action = self.process.begin(f, key, "");
         let room = self.room.clone();
-        let request = tokio::task::spawn_blocking(move || Api::new(&url).call(method, &room, &body));
+        let request =
+            tokio::task::spawn_blocking(move || Api::new(&url).call(method, &room, &body));
         let (kind, error) = match request.await {
-            Ok(Answer::Done(_)) => (Kind::Ok, None),
-            Ok(Answer::Refused(code, text)) => (Kind::Fail, Some(format!("{code}: {text}"))),
-            Ok(Answer::Unknown(text)) => (Kind::Info, Some(text)),
+            Ok(CallOutcome::Done(_)) => (Kind::Ok, None),
+            Ok(CallOutcome::Refused(code, text)) => (Kind::Fail, Some(format!("{code}: {text}"))),
+            Ok(CallOutcome::Unknown(text)) => (Kind::Info, Some(text)),
             Err(failure) => (Kind::Info, Some(failure.to_string())),
         };
         self.process.end(&action, kind, None, error);
@@ -113,7 +118,7 @@ impl Worker {
         };
         // The client sends until it is disconnected, and resumes at any node. Each message carries
         // its send time.
-        let history = self.shift.history.clone();
+        let history = self.context.history.clone();
         let sending = tokio::spawn(async move {
             while client.is_connected() {
                 let sent_at = history.now().to_le_bytes();
@@ -124,7 +129,7 @@ impl Worker {
             }
             client
         });
-        tokio::time::sleep(Duration::from_millis(100 + self.chance.below(300))).await;
+        tokio::time::sleep(Duration::from_millis(100 + self.rng.below(300))).await;
         let body = json!({ "room": self.room, "identity": identity });
         self.call("revoke", identity, "RemoveParticipant", body)
             .await;
@@ -189,23 +194,23 @@ impl Worker {
 
 /// Records the send time of each participant's latest message until the run ends.
 async fn listen(
-    shift: Shift,
+    context: WorkerContext,
     urls: Vec<(u64, String)>,
     room: String,
     forwarded: Arc<Mutex<BTreeMap<String, u64>>>,
 ) {
-    let history: History = shift.history.clone();
+    let history: History = context.history.clone();
     let mut count = 0;
-    while !shift.is_released() {
+    while !context.is_released() {
         count += 1;
         let token = token::join(&room, &format!("listener-{count}"), &json!({}));
         let Ok(mut client) =
-            Client::connect(options(&urls, urls[0].0, token, End::client(121))).await
+            Client::connect(options(&urls, urls[0].0, token, Host::client(121))).await
         else {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         };
-        while client.is_connected() && !shift.is_released() {
+        while client.is_connected() && !context.is_released() {
             let next = tokio::time::timeout(Duration::from_millis(100), client.messages.recv());
             let Ok(Some(message)) = next.await else {
                 continue;
@@ -215,7 +220,7 @@ async fn listen(
                 // Use the send time, because messages can be replayed late after the listener
                 // resumes or joins.
                 let sent_at = sent_at(&message).unwrap_or_else(|| history.now());
-                let mut forwarded = forwarded.lock().expect("no holder panics");
+                let mut forwarded = forwarded.lock().expect("lock is not poisoned");
                 let last = forwarded.entry(identity).or_default();
                 *last = sent_at.max(*last);
             }

@@ -18,11 +18,11 @@ use testkit::token;
 use tokio::sync::watch;
 
 use super::registers::Registers;
-use super::{Shift, on_thread};
+use super::{WorkerContext, on_thread};
 use crate::check::data::Received;
 use crate::check::media::{Arrival, Stream};
-use crate::net::End;
-use crate::net::emulator::Chance;
+use crate::net::Host;
+use crate::net::emulator::Rng;
 
 /// Time without media after which a receiver rejoins.
 const SILENT_MAX: Duration = Duration::from_secs(6);
@@ -35,7 +35,7 @@ const PAYLOAD: usize = 60;
 
 /// Results of one probe.
 #[derive(Default)]
-pub(crate) struct Probed {
+pub(crate) struct ProbeResult {
     pub(crate) stream: Stream,
     pub(crate) data: Vec<Received>,
     /// Number of session resumes.
@@ -45,7 +45,7 @@ pub(crate) struct Probed {
 }
 
 /// A running probe.
-pub(crate) type Probe = JoinHandle<Result<Probed>>;
+pub(crate) type Probe = JoinHandle<Result<ProbeResult>>;
 
 /// Live counters of a probe's media and message delivery.
 #[derive(Default, Debug)]
@@ -67,7 +67,7 @@ impl Progress {
     }
 
     /// Returns true if media arrived after `time`.
-    pub(crate) fn is_heard_since(&self, time: u64) -> bool {
+    pub(crate) fn has_media_since(&self, time: u64) -> bool {
         self.arrived.load(Ordering::Relaxed) > time
     }
 
@@ -77,7 +77,7 @@ impl Progress {
     }
 
     /// Formats the message counters for a violation report.
-    pub(crate) fn told(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let number = |of: &AtomicU64| of.load(Ordering::Relaxed);
         format!(
             "{} of {} messages had been sent when the faults were over, the last that was read is {}",
@@ -89,13 +89,13 @@ impl Progress {
 }
 
 /// Returns options for a client that joins at `node` and can resume at any node.
-pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, end: End) -> Options {
+pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, host: Host) -> Options {
     let own = urls.iter().position(|(id, _)| *id == node).unwrap_or(0);
     let in_turn: Vec<String> = (0..urls.len())
         .map(|step| urls[(own + step) % urls.len()].1.clone())
         .collect();
     let mut options = Options::new(&in_turn[0], token);
-    options.bind = format!("{}:0", end.address());
+    options.bind = format!("{}:0", host.address());
     options.resume_at = in_turn;
     options.timeout = CONNECT_TIMEOUT;
     // Fast pings replace the load balancer health checks that detect failures for real SDKs.
@@ -106,8 +106,8 @@ pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, end: End
 
 /// Configuration of one probe.
 #[derive(Clone)]
-pub(crate) struct Setting {
-    pub(crate) shift: Shift,
+pub(crate) struct ProbeConfig {
+    pub(crate) context: WorkerContext,
     pub(crate) registers: Arc<Registers>,
     pub(crate) urls: Vec<(u64, String)>,
     /// Index of the probe, which identifies its stream.
@@ -127,14 +127,14 @@ pub(crate) fn reader_of(from: u64, nodes: u64) -> u64 {
 }
 
 /// Starts a probe on its own thread.
-pub(crate) fn start(config: Setting) -> std::io::Result<Probe> {
+pub(crate) fn start(config: ProbeConfig) -> std::io::Result<Probe> {
     on_thread(format!("probe-{}", config.number), move || run(config))
 }
 
 /// The publisher's current session.
 type Session = Option<Arc<(Client, Sender)>>;
 
-async fn run(config: Setting) -> Probed {
+async fn run(config: ProbeConfig) -> ProbeResult {
     let config = Arc::new(config);
     let (current, session) = watch::channel::<Session>(None);
     let publisher = tokio::spawn(publish(config.clone(), current));
@@ -142,7 +142,7 @@ async fn run(config: Setting) -> Probed {
     let data = tokio::spawn(send_data(config.clone(), session));
     let receiver = tokio::spawn(receive(config.clone()));
     let reader = tokio::spawn(read(config.clone()));
-    let mut probed = Probed::default();
+    let mut probed = ProbeResult::default();
     if let Ok((resumes, rejoins)) = publisher.await {
         probed.resumes += resumes;
         probed.rejoins += rejoins;
@@ -157,7 +157,7 @@ async fn run(config: Setting) -> Probed {
         probed.rejoins += received.rejoins;
         probed.stream = Stream {
             name: format!("{} to {}", config.from, config.to),
-            cadence: 1_000_000_000 / u64::from(config.hz),
+            interval: 1_000_000_000 / u64::from(config.hz),
             sent: times,
             arrivals: received.arrivals,
         };
@@ -165,13 +165,13 @@ async fn run(config: Setting) -> Probed {
     probed
 }
 
-impl Setting {
+impl ProbeConfig {
     fn room(&self) -> String {
         format!("probe-{}-{}", self.seed, self.number)
     }
 
     async fn connect(&self, role: &str, count: u64) -> Result<Client> {
-        let (node, end) = match role {
+        let (node, host) = match role {
             "publisher" => (self.from, 3 * self.number),
             "receiver" => (self.to, 3 * self.number + 1),
             _ => (self.to, 3 * self.number + 2),
@@ -179,7 +179,7 @@ impl Setting {
         let identity = self.identity(role, count);
         let token = token::join(&self.room(), &identity, &json!({}));
         // Rejoin from a different address, so that the wire checker can distinguish the sessions.
-        let end = End::client(usize::try_from(end)? + 15 * (usize::try_from(count)? % 6));
+        let host = Host::client(usize::try_from(host)? + 15 * (usize::try_from(count)? % 6));
         // Each new attempt tries the next node.
         let step = usize::try_from(count)? % self.urls.len();
         let own = self
@@ -188,7 +188,7 @@ impl Setting {
             .position(|(id, _)| *id == node)
             .unwrap_or(0);
         let node = self.urls[(own + step) % self.urls.len()].0;
-        let mut client_options = options(&self.urls, node, token, end);
+        let mut client_options = options(&self.urls, node, token, host);
         // Data messages need no subscription.
         client_options.auto_subscribe = role != "reader";
         Client::connect(client_options).await
@@ -200,9 +200,9 @@ impl Setting {
 }
 
 /// Keeps a publisher in the room. Returns the numbers of resumes and rejoins.
-async fn publish(config: Arc<Setting>, current: watch::Sender<Session>) -> (u64, u64) {
+async fn publish(config: Arc<ProbeConfig>, current: watch::Sender<Session>) -> (u64, u64) {
     let (mut count, mut resumes, mut joined) = (0, 0, 0);
-    while !config.shift.is_released() {
+    while !config.context.is_released() {
         let connected = config.connect("publisher", count).await;
         count += 1;
         let Ok(client) = connected else {
@@ -212,14 +212,14 @@ async fn publish(config: Arc<Setting>, current: watch::Sender<Session>) -> (u64,
         let identity = config.identity("publisher", count - 1);
         if let Ok((_, sender)) = client.publish("probe", "audio/opus").await {
             joined += 1;
-            config.registers.add_person(&identity, &config.room());
+            config.registers.add_participant(&identity, &config.room());
             let session = Arc::new((client, sender));
             current.send_replace(Some(session.clone()));
-            while session.0.is_connected() && !config.shift.is_released() {
+            while session.0.is_connected() && !config.context.is_released() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             resumes += u64::from(session.0.resumes());
-            config.registers.remove_person(&identity);
+            config.registers.remove_participant(&identity);
             current.send_replace(None);
             if session.0.is_connected() {
                 send_leave(&session.0).await;
@@ -236,11 +236,11 @@ async fn send_leave(client: &Client) {
 }
 
 /// Sends media packets at the probe's rate. Returns each packet's send time.
-async fn send_media(config: Arc<Setting>, session: watch::Receiver<Session>) -> Vec<u64> {
-    let history = config.shift.history.clone();
+async fn send_media(config: Arc<ProbeConfig>, session: watch::Receiver<Session>) -> Vec<u64> {
+    let history = config.context.history.clone();
     let mut times = Vec::new();
     let mut tick = tokio::time::interval(Duration::from_secs(1) / config.hz);
-    while !config.shift.is_released() {
+    while !config.context.is_released() {
         tick.tick().await;
         let Some(session) = session.borrow().clone() else {
             continue;
@@ -260,7 +260,7 @@ fn digest(bytes: &[u8]) -> u64 {
         word[..chunk.len()].copy_from_slice(chunk);
         u64::from_be_bytes(word)
     });
-    words.fold(0x0dd0_5eed, |sum, word| Chance(sum ^ word).next())
+    words.fold(0x0dd0_5eed, |sum, word| Rng(sum ^ word).next())
 }
 
 fn payload(stream: u32, number: u64, now: u64) -> Bytes {
@@ -290,7 +290,7 @@ fn arrival(stream: u32, packet: &Packet, now: u64) -> Arrival {
         at: now,
         ssrc: packet.ssrc,
         sequence: packet.sequence,
-        sound: is_intact && is_own,
+        intact: is_intact && is_own,
     }
 }
 
@@ -304,9 +304,9 @@ struct SentMessages {
 }
 
 /// Sends reliable messages numbered from 1, and records the range sent in each session.
-async fn send_data(config: Arc<Setting>, session: watch::Receiver<Session>) -> SentMessages {
+async fn send_data(config: Arc<ProbeConfig>, session: watch::Receiver<Session>) -> SentMessages {
     let sent = &config.progress.sent;
-    let history = &config.shift.history;
+    let history = &config.context.history;
     let SentMessages {
         mut bounds,
         mut times,
@@ -314,7 +314,7 @@ async fn send_data(config: Arc<Setting>, session: watch::Receiver<Session>) -> S
     let mut known: Option<Arc<(Client, Sender)>> = None;
     let mut tick = tokio::time::interval(Duration::from_secs(1) / config.message_hz);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    while !config.shift.is_released() {
+    while !config.context.is_released() {
         tick.tick().await;
         let Some(session) = session.borrow().clone() else {
             known = None;
@@ -353,11 +353,11 @@ struct Record {
 }
 
 /// Keeps a receiver of media in the room.
-async fn receive(config: Arc<Setting>) -> Record {
-    let history = config.shift.history.clone();
+async fn receive(config: Arc<ProbeConfig>) -> Record {
+    let history = config.context.history.clone();
     let mut record = Record::default();
     let (mut count, mut joined) = (0, 0_u64);
-    while !config.shift.is_released() {
+    while !config.context.is_released() {
         let connected = config.connect("receiver", count).await;
         count += 1;
         let Ok(mut client) = connected else {
@@ -366,7 +366,7 @@ async fn receive(config: Arc<Setting>) -> Record {
         };
         joined += 1;
         let mut arrived = tokio::time::Instant::now();
-        while client.is_connected() && !config.shift.is_released() {
+        while client.is_connected() && !config.context.is_released() {
             tokio::select! {
                 Some(packet) = client.packets.recv() => {
                     arrived = tokio::time::Instant::now();
@@ -398,11 +398,11 @@ struct ReaderSession {
 /// Keeps a message reader in the room. The `webrtc` crate does not support a restored SCTP
 /// association, so the reader rejoins after each resume. Delivery is therefore checked within each
 /// reader session, but across the publisher's resumes.
-async fn read(config: Arc<Setting>) -> Vec<ReaderSession> {
+async fn read(config: Arc<ProbeConfig>) -> Vec<ReaderSession> {
     let progress = &config.progress;
     let mut sessions = Vec::new();
     let mut count = 0;
-    while !config.shift.is_released() {
+    while !config.context.is_released() {
         let connected = config.connect("reader", count).await;
         count += 1;
         let Ok(mut client) = connected else {
@@ -413,7 +413,7 @@ async fn read(config: Arc<Setting>) -> Vec<ReaderSession> {
             begun: progress.sent.load(Ordering::Relaxed),
             numbers: Vec::new(),
         };
-        while client.is_connected() && client.resumes() == 0 && !config.shift.is_released() {
+        while client.is_connected() && client.resumes() == 0 && !config.context.is_released() {
             tokio::select! {
                 Some(message) = client.messages.recv() => {
                     // Messages may be missing after the reader resumes, so end the session here.
@@ -440,7 +440,11 @@ const FIRST_MESSAGE_GRACE: u64 = 200;
 
 /// Computes the expected message range for each pair of reader and publisher sessions. It spans the
 /// first to the last received message. For the final pair, it ends at the last due message.
-fn expected_deliveries(config: &Setting, sessions: &[ReaderSession], published: SentMessages) -> Vec<Received> {
+fn expected_deliveries(
+    config: &ProbeConfig,
+    sessions: &[ReaderSession],
+    published: SentMessages,
+) -> Vec<Received> {
     let (bounds, sent): (_, Arc<[u64]>) = (&published.bounds, published.times.into());
     let due = config.progress.due.load(Ordering::Relaxed);
     let mut all = Vec::new();
@@ -464,7 +468,7 @@ fn expected_deliveries(config: &Setting, sessions: &[ReaderSession], published: 
             all.push(Received {
                 stream: format!("data {} to {}", config.from, config.to),
                 numbers,
-                promised: (from <= to).then_some((from, to)),
+                expected: (from <= to).then_some((from, to)),
                 sent: Arc::clone(&sent),
             });
         }
@@ -494,13 +498,13 @@ mod tests {
         };
         let whole = payload(2, 77, 1234);
         let seen = arrival(2, &packet(whole.clone()), 2000);
-        assert!(seen.sound && seen.number == 77 && seen.sent == 1234 && seen.at == 2000);
-        assert!(!arrival(1, &packet(whole.clone()), 2000).sound);
+        assert!(seen.intact && seen.number == 77 && seen.sent == 1234 && seen.at == 2000);
+        assert!(!arrival(1, &packet(whole.clone()), 2000).intact);
         for at in 1..29 {
             let mut altered = whole.to_vec();
             altered[at] ^= 1;
-            assert!(!arrival(2, &packet(Bytes::from(altered)), 2000).sound);
+            assert!(!arrival(2, &packet(Bytes::from(altered)), 2000).intact);
         }
-        assert!(!arrival(2, &packet(whole.slice(..20)), 2000).sound);
+        assert!(!arrival(2, &packet(whole.slice(..20)), 2000).intact);
     }
 }

@@ -10,24 +10,24 @@ use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
 use testkit::cluster::{Node, binary};
 
-use super::Shift;
-use crate::check::feed::{Feed, Told, What};
-use crate::check::owner::Served;
+use super::WorkerContext;
+use crate::check::feed::{Feed, FeedContent, FeedMessage};
+use crate::check::owner::HomeAssignment;
 
 /// A watcher of one node.
 pub(crate) struct Watcher {
     process: Arc<Mutex<Option<Child>>>,
-    thread: JoinHandle<Result<(Feed, Vec<Served>)>>,
+    thread: JoinHandle<Result<(Feed, Vec<HomeAssignment>)>>,
 }
 
 /// Starts a watcher for `node`.
-pub(crate) fn start(shift: &Shift, node: &Node) -> Result<Watcher> {
+pub(crate) fn start(context: &WorkerContext, node: &Node) -> Result<Watcher> {
     let mut arguments = vec!["admin".to_owned()];
     arguments.extend(node.admin_arguments().map(str::to_owned));
     arguments.extend(["--json".to_owned(), "watch".to_owned()]);
     // The reader thread and `Watcher::end` share the child process.
     let process = Arc::new(Mutex::new(None));
-    let (own, shift, id) = (process.clone(), shift.clone(), node.id);
+    let (own, context, id) = (process.clone(), context.clone(), node.id);
     let thread = std::thread::Builder::new()
         .name(format!("watch-{id}"))
         .spawn(move || {
@@ -36,7 +36,7 @@ pub(crate) fn start(shift: &Shift, node: &Node) -> Result<Watcher> {
                 messages: Vec::new(),
             };
             let mut served = Vec::new();
-            while !shift.is_released() {
+            while !context.is_released() {
                 read(&arguments, &own, &mut feed, &mut served)?;
                 std::thread::sleep(std::time::Duration::from_millis(100));
             }
@@ -47,10 +47,10 @@ pub(crate) fn start(shift: &Shift, node: &Node) -> Result<Watcher> {
 
 impl Watcher {
     /// Stops the watcher and returns its feed and home assignments. Call it only after
-    /// `Shift::release`.
-    pub(crate) fn end(self) -> Result<(Feed, Vec<Served>)> {
+    /// `WorkerContext::release`.
+    pub(crate) fn end(self) -> Result<(Feed, Vec<HomeAssignment>)> {
         while !self.thread.is_finished() {
-            if let Some(process) = self.process.lock().expect("no holder panics").as_mut() {
+            if let Some(process) = self.process.lock().expect("lock is not poisoned").as_mut() {
                 let _ = process.kill();
             }
             std::thread::sleep(std::time::Duration::from_millis(20));
@@ -65,7 +65,7 @@ fn read(
     arguments: &[String],
     process: &Mutex<Option<Child>>,
     feed: &mut Feed,
-    served: &mut Vec<Served>,
+    served: &mut Vec<HomeAssignment>,
 ) -> Result<()> {
     let mut child = Command::new(binary()?)
         .args(arguments)
@@ -74,7 +74,7 @@ fn read(
         .stderr(Stdio::null())
         .spawn()?;
     let out = child.stdout.take().context("a piped stdout")?;
-    *process.lock().expect("no holder panics") = Some(child);
+    *process.lock().expect("lock is not poisoned") = Some(child);
     for line in BufReader::new(out).lines() {
         // A killed watcher may leave a partial last line.
         let Ok(message) = serde_json::from_str::<Value>(&line?) else {
@@ -82,32 +82,32 @@ fn read(
         };
         record(&message, feed, served);
     }
-    if let Some(mut child) = process.lock().expect("no holder panics").take() {
+    if let Some(mut child) = process.lock().expect("lock is not poisoned").take() {
         let _ = child.kill();
         child.wait()?;
     }
     Ok(())
 }
 
-fn record(message: &Value, feed: &mut Feed, served: &mut Vec<Served>) {
+fn record(message: &Value, feed: &mut Feed, served: &mut Vec<HomeAssignment>) {
     let Some(revision) = message["position"]["revision"].as_u64() else {
         return;
     };
     let content = match (message.get("snapshot"), message.get("events")) {
-        (Some(_), _) => What::Snapshot,
+        (Some(_), _) => FeedContent::Snapshot,
         (None, Some(events)) => {
             for event in events.as_array().into_iter().flatten() {
                 served.extend(home(event, feed.node));
             }
-            What::Change(events.to_string())
+            FeedContent::Change(events.to_string())
         }
-        (None, None) => What::Progress,
+        (None, None) => FeedContent::Progress,
     };
-    feed.messages.push(Told { revision, content });
+    feed.messages.push(FeedMessage { revision, content });
 }
 
 /// Extracts a participant's home and epoch from a feed event.
-fn home(event: &Value, teller: u64) -> Option<Served> {
+fn home(event: &Value, reporter: u64) -> Option<HomeAssignment> {
     let kind = event["event"].as_str()?;
     if !matches!(
         kind,
@@ -116,8 +116,8 @@ fn home(event: &Value, teller: u64) -> Option<Served> {
         return None;
     }
     let content = &event["what"];
-    Some(Served {
-        teller,
+    Some(HomeAssignment {
+        reporter,
         sid: content["sid"].as_str()?.to_owned(),
         epoch: content["epoch"].as_u64()?,
         home: content["home"].as_u64()?,
@@ -147,7 +147,9 @@ mod tests {
             record(&message, &mut feed, &mut served);
         }
         assert_eq!(feed.messages.len(), 3);
-        assert!(matches!(&feed.messages[1].content, What::Change(text) if text.contains("PA_x")));
+        assert!(
+            matches!(&feed.messages[1].content, FeedContent::Change(text) if text.contains("PA_x"))
+        );
         assert_eq!((served[0].home, served[0].epoch), (3, 2));
     }
 }

@@ -72,9 +72,7 @@ pub(super) async fn method_names(nodes: &[Target], time: Duration) -> Result<Vec
                 if let Ok(bytes) = scrape(port).await {
                     counts.0.add(1);
                     let took = begin.elapsed().as_millis();
-                    counts
-                        .1
-                        .record_max(u64::try_from(took).unwrap_or(u64::MAX));
+                    counts.1.record_max(u64::try_from(took).unwrap_or(u64::MAX));
                     counts.2.record_max(bytes);
                 }
                 tokio::time::sleep(SCRAPE_INTERVAL).await;
@@ -153,7 +151,7 @@ pub(super) async fn slow_bodies(nodes: &[Target], time: Duration) -> Result<Vec<
     let (requests, accepted) = (Counter::default(), Counter::default());
     for node in nodes {
         for number in 0..SLOW_REQUESTS {
-            for kind in [Slow::End, Slow::Headers, Slow::Body] {
+            for kind in [Slow::Host, Slow::Headers, Slow::Body] {
                 let (port, requests, accepted) = (node.http, requests.clone(), accepted.clone());
                 tokio::spawn(async move {
                     loop {
@@ -174,7 +172,7 @@ pub(super) async fn slow_bodies(nodes: &[Target], time: Duration) -> Result<Vec<
 
 #[derive(Clone, Copy)]
 enum Slow {
-    End,
+    Host,
     Headers,
     Body,
 }
@@ -196,7 +194,7 @@ async fn request_slowly(
     if !matches!(kind, Slow::Headers) {
         stream.write_all(b"\r\n").await?;
     }
-    if matches!(kind, Slow::End) {
+    if matches!(kind, Slow::Host) {
         let chunk = vec![b' '; 65_536];
         let mut left = BODY_BYTES - 1;
         while left > 0 {

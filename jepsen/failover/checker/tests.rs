@@ -9,10 +9,10 @@ fn steady(from: Ms, to: Ms, step: Ms) -> Vec<Ms> {
 }
 
 fn client(identity: &str, home: u64, others: &[&str]) -> Client {
-    let mut seen = Seen::default();
+    let mut seen = Observations::default();
     for other in others {
         for media in Media::ALL {
-            let stamps = steady(0.0, 10_000.0, media.cadence_ms());
+            let stamps = steady(0.0, 10_000.0, media.interval_ms());
             seen.stamps.insert((media, (*other).to_owned()), stamps);
         }
         let messages = (0..200).map(|number| Numbered {
@@ -38,12 +38,12 @@ fn client(identity: &str, home: u64, others: &[&str]) -> Client {
     }
 }
 
-fn window(touched: Touched) -> Window {
+fn window(scope: FaultScope) -> Window {
     Window {
-        touched,
+        scope,
         fault: 4000.0,
         end: 10_000.0,
-        knocks: Vec::new(),
+        attempts: Vec::new(),
         listed: vec!["a".to_owned(), "b".to_owned()],
     }
 }
@@ -61,7 +61,7 @@ fn silence(client: &mut Client, media: Media, sender: &str, from: Ms, to: Ms) {
 
 #[test]
 fn undisturbed_call_has_no_violations() {
-    let analysis = judge(&window(Touched::Node(1)), &pair());
+    let analysis = analyze(&window(FaultScope::Node(1)), &pair());
     assert_eq!(analysis.counts, Counts::default());
     assert!(analysis.gaps.iter().all(|gap| gap.ms < 1.0 && !gap.open));
     assert!(analysis.counts.violated().is_empty());
@@ -71,7 +71,7 @@ fn undisturbed_call_has_no_violations() {
 fn gap_is_attributed_to_its_path_and_media_kind() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4300.0);
-    let analysis = judge(&window(Touched::Node(1)), &clients);
+    let analysis = analyze(&window(FaultScope::Node(1)), &clients);
     let gap = |path, media| {
         analysis
             .gaps
@@ -88,7 +88,7 @@ fn gap_is_attributed_to_its_path_and_media_kind() {
 fn gap_before_the_fault_is_ignored() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 2000.0, 3900.0);
-    let analysis = judge(&window(Touched::Node(1)), &clients);
+    let analysis = analyze(&window(FaultScope::Node(1)), &clients);
     assert!(analysis.gaps.iter().all(|gap| gap.ms < 1.0));
 }
 
@@ -96,12 +96,12 @@ fn gap_before_the_fault_is_ignored() {
 fn stream_that_never_recovers_counts_as_a_lost_track() {
     let mut clients = pair();
     silence(&mut clients[1], Media::Video, "a", 4000.0, 11_000.0);
-    let analysis = judge(&window(Touched::Node(1)), &clients);
+    let analysis = analyze(&window(FaultScope::Node(1)), &clients);
     assert_eq!(analysis.counts.tracks_lost, 1);
     assert!(analysis.gaps.iter().any(|gap| gap.open && gap.ms > 5000.0));
     clients[1].seen.stamps.clear();
     assert_eq!(
-        judge(&window(Touched::Node(1)), &clients)
+        analyze(&window(FaultScope::Node(1)), &clients)
             .counts
             .tracks_lost,
         2
@@ -113,7 +113,7 @@ fn unsubscribed_stream_does_not_count_as_lost() {
     let mut clients = pair();
     clients[1].seen.stamps.clear();
     clients[1].hears = Some(Vec::new());
-    let analysis = judge(&window(Touched::Node(1)), &clients);
+    let analysis = analyze(&window(FaultScope::Node(1)), &clients);
     assert_eq!((analysis.counts.tracks_lost, analysis.gaps.len()), (0, 2));
 }
 
@@ -135,7 +135,7 @@ fn unexpected_sdk_events_count_only_after_the_fault() {
             sid: None,
         });
     }
-    let counts = judge(&window(Touched::Node(1)), &clients).counts;
+    let counts = analyze(&window(FaultScope::Node(1)), &clients).counts;
     assert_eq!((counts.left_events, counts.joined_events), (1, 1));
     assert_eq!(
         (counts.unpublished_events, counts.disconnected_events),
@@ -151,32 +151,43 @@ fn lost_and_duplicate_messages_are_counted() {
     let twice = received[100];
     received.retain(|message| message.number != 90);
     received.push(twice);
-    let counts = judge(&window(Touched::Node(1)), &clients).counts;
+    let counts = analyze(&window(FaultScope::Node(1)), &clients).counts;
     assert_eq!((counts.messages_lost, counts.messages_duplicated), (1, 1));
 }
 
 #[test]
 fn full_reconnects_and_missing_participants_are_counted() {
-    let mut window = window(Touched::Node(1));
-    let knock = |at, ask| Knock {
+    let mut window = window(FaultScope::Node(1));
+    let attempt = |at, request| ConnectAttempt {
         at,
         client: 0,
         node: 2,
-        ask,
+        request,
     };
-    window.knocks = vec![
-        knock(3000.0, Ask::Join),
-        knock(4100.0, Ask::Resume),
-        knock(4200.0, Ask::Join),
-        knock(4300.0, Ask::Other),
+    window.attempts = vec![
+        attempt(3000.0, RequestKind::Join),
+        attempt(4100.0, RequestKind::Resume),
+        attempt(4200.0, RequestKind::Join),
+        attempt(4300.0, RequestKind::Other),
     ];
     window.listed.pop();
-    let analysis = judge(&window, &pair());
+    let analysis = analyze(&window, &pair());
     let counts = analysis.counts;
     assert_eq!((counts.full_reconnects, counts.participants_lost), (1, 1));
-    let reconnection = &analysis.returns[0];
-    assert_eq!((reconnection.resumes, reconnection.joins, reconnection.knocked_at), (1, 1, Some(2)));
-    assert!(reconnection.knocked_ms.is_some_and(|ms| (ms - 100.0).abs() < 1e-6));
+    let reconnection = &analysis.reconnections[0];
+    assert_eq!(
+        (
+            reconnection.resumes,
+            reconnection.joins,
+            reconnection.first_attempt_node
+        ),
+        (1, 1, Some(2))
+    );
+    assert!(
+        reconnection
+            .first_attempt_ms
+            .is_some_and(|ms| (ms - 100.0).abs() < 1e-6)
+    );
 }
 
 #[test]
@@ -189,40 +200,43 @@ fn reconnect_time_is_measured_for_clients_of_the_target_node() {
         text: None,
         sid: None,
     });
-    let analysis = judge(&window(Touched::Node(1)), &clients);
-    assert_eq!(analysis.returns.len(), 1);
-    assert_eq!(analysis.returns[0].reconnected_ms, Some(350.0));
+    let analysis = analyze(&window(FaultScope::Node(1)), &clients);
+    assert_eq!(analysis.reconnections.len(), 1);
+    assert_eq!(analysis.reconnections[0].reconnected_ms, Some(350.0));
 }
 
 #[test]
 fn cut_link_affects_only_streams_that_cross_it() {
-    let of = |from, to| Path::of(Touched::Link(1, 2), from, to);
+    let of = |from, to| Path::of(FaultScope::Link(1, 2), from, to);
     assert_eq!((of(1, 2), of(2, 1)), (Path::AcrossLink, Path::AcrossLink));
     assert_eq!((of(1, 3), of(1, 1)), (Path::Untouched, Path::Untouched));
 }
 
 #[test]
 fn percentiles_use_nearest_rank() {
-    let spread = Spread::of((1..=200).map(f64::from));
-    let expected = Spread {
+    let percentiles = Percentiles::of((1..=200).map(f64::from));
+    let expected = Percentiles {
         n: 200,
         p50: 100.0,
         p99: 198.0,
         max: 200.0,
     };
-    assert_eq!(spread, Some(expected));
-    assert_eq!(Spread::of([]), None);
+    assert_eq!(percentiles, Some(expected));
+    assert_eq!(Percentiles::of([]), None);
 }
 
 #[test]
 fn stream_stalled_until_the_link_heals_is_a_violation() {
-    let touched = Touched::Link(1, 2);
+    let scope = FaultScope::Link(1, 2);
     let mut clients = pair();
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 4400.0);
-    let analysis = judge(&window(touched), &clients);
-    assert_eq!(analysis.counts.streams_held_up, 0, "the stream took a detour");
+    let analysis = analyze(&window(scope), &clients);
+    assert_eq!(
+        analysis.counts.streams_stalled, 0,
+        "the stream took a detour"
+    );
     silence(&mut clients[1], Media::Audio, "a", 4000.0, 8100.0);
-    let analysis = judge(&window(touched), &clients);
-    assert_eq!(analysis.counts.streams_held_up, 1);
+    let analysis = analyze(&window(scope), &clients);
+    assert_eq!(analysis.counts.streams_stalled, 1);
     assert_eq!(analysis.counts.violated(), ["1 streams stalled"]);
 }

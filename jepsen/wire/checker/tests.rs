@@ -4,11 +4,11 @@ use super::super::packet::tests::{answer, client_hello, datagram, rtcp, rtp, stu
 use super::*;
 
 fn run(wire: Vec<Datagram>) -> Findings {
-    let mut proof = Proof::new(|address| address.octets()[3] < 100);
+    let mut checker = WireChecker::new(|address| address.octets()[3] < 100);
     for datagram in &wire {
-        proof.handle(datagram);
+        checker.handle(datagram);
     }
-    proof.findings()
+    checker.findings()
 }
 
 /// Builds an ICE check from the client at `port`, the node's response, and optionally a
@@ -42,7 +42,7 @@ fn accepts_a_takeover_with_inherited_keys() {
         media(1, 5002, 7, 67_700..67_800),
     ];
     let found = run(wire.concat());
-    assert!(found.hold(), "{found:?}");
+    assert!(found.passed(), "{found:?}");
     assert_eq!((found.generations, found.continued, found.moves), (1, 2, 2));
     assert_eq!((found.unattributed, found.packets), (0, 800));
 }
@@ -56,7 +56,7 @@ fn accepts_a_takeover_with_a_new_handshake() {
         media(2, 5000, 7, 0..100),
     ];
     let found = run(wire.concat());
-    assert!(found.hold(), "{found:?}");
+    assert!(found.passed(), "{found:?}");
     assert_eq!(found.generations, 2);
 }
 
@@ -70,7 +70,7 @@ fn detects_a_new_home_that_reuses_srtp_indices() {
     ];
     let found = run(wire.concat());
     assert_eq!((found.index_reused, found.older_after_newer), (10, 0));
-    assert!(!found.hold());
+    assert!(!found.passed());
 }
 
 #[test]
@@ -86,14 +86,14 @@ fn identical_retransmission_is_not_index_reuse() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..10));
     wire.extend(media(1, 5000, 7, 5..6));
-    assert!(run(wire).hold());
+    assert!(run(wire).passed());
 }
 
 #[test]
 fn sequence_number_rollover_is_not_index_reuse() {
     let mut wire = connect(1, 5000, "a:x", Some(1));
     wire.extend(media(1, 5000, 7, 0..70_000));
-    assert!(run(wire).hold());
+    assert!(run(wire).passed());
 }
 
 #[test]
@@ -143,14 +143,14 @@ fn floating_ip_holders_are_distinguished_by_mac_address() {
     // Both nodes use one IP address and one ICE session; only the interfaces differ.
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
-            datagram.hardware = Hardware([2, 0, 0, 0, 0, node]);
+            datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
         }
         wire
     };
     let begun = [connect(1, 5000, "a:x", Some(1)), media(1, 5000, 7, 0..100)].concat();
     let taken = as_node(2, media(1, 5000, 7, 1000..1100));
     let found = run([begun.clone(), taken.clone()].concat());
-    assert!(found.hold());
+    assert!(found.passed());
     assert_eq!(found.moves, 1);
     let stale = media(1, 5000, 7, 100..101);
     assert_eq!(run([begun, taken, stale].concat()).older_after_newer, 1);
@@ -160,7 +160,7 @@ fn floating_ip_holders_are_distinguished_by_mac_address() {
 fn sessions_whose_handshake_was_not_seen_are_checked_per_client() {
     let found = run(media(1, 5000, 7, 0..10));
     assert_eq!((found.unattributed, found.generations), (10, 0));
-    assert!(found.hold());
+    assert!(found.passed());
     // The same SSRC and index with a different payload, at another port of the same client.
     let again = datagram(1.0, 1, 5001, true, rtp(7, 9, &[9; 20]));
     let found = run([media(1, 5000, 7, 0..10), vec![again.clone()]].concat());
@@ -172,11 +172,11 @@ fn sessions_whose_handshake_was_not_seen_are_checked_per_client() {
     // A different client has different keys.
     let mut other = again;
     other.to = std::net::SocketAddrV4::new([10, 79, 0, 102].into(), 5001);
-    assert!(run([media(1, 5000, 7, 0..10), vec![other]].concat()).hold());
+    assert!(run([media(1, 5000, 7, 0..10), vec![other]].concat()).passed());
     // A known session continues at another port with new SSRCs.
     let begun = [connect(1, 5000, "a:x", Some(1)), media(1, 5000, 7, 0..10)].concat();
     let moved = [begun, media(1, 5001, 8, 0..10)].concat();
-    assert!(run(moved.clone()).hold());
+    assert!(run(moved.clone()).passed());
     let again = datagram(1.0, 1, 5002, true, rtp(8, 9, &[9; 20]));
     assert_eq!(run([moved, vec![again]].concat()).index_reused, 1);
 }
@@ -187,7 +187,7 @@ fn rtcp_to_an_unknown_address_does_not_inherit_a_key_generation() {
     wire.push(datagram(1.0, 1, 5000, true, rtcp(1, 7, &[1; 20])));
     wire.push(datagram(1.0, 1, 4000, true, rtcp(1, 7, &[2; 20])));
     let found = run(wire);
-    assert!(found.hold(), "{found:?}");
+    assert!(found.passed(), "{found:?}");
     assert_eq!((found.continued, found.unattributed), (0, 1));
 }
 
@@ -204,8 +204,8 @@ fn accepts_packets_proxied_by_the_previous_home() {
         media(1, 5000, 7, 8350..8351),
     ];
     let found = run(wire.concat());
-    assert!(found.hold(), "{found:?}");
-    assert_eq!((found.lent, found.moves), (51, 1));
+    assert!(found.passed(), "{found:?}");
+    assert_eq!((found.proxied, found.moves), (51, 1));
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn detects_a_proxy_that_also_sends_its_own_packets() {
         media(1, 5000, 7, 100..103),
     ];
     let found = run(wire.concat());
-    assert_eq!((found.older_after_newer, found.lent), (3, 50));
+    assert_eq!((found.older_after_newer, found.proxied), (3, 50));
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn detects_index_reuse_between_the_proxied_and_the_direct_path() {
 fn floating_ip_takeover_by_a_previous_home_requires_an_index_jump() {
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
         for datagram in &mut wire {
-            datagram.hardware = Hardware([2, 0, 0, 0, 0, node]);
+            datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
         }
         wire
     };
@@ -252,8 +252,8 @@ fn floating_ip_takeover_by_a_previous_home_requires_an_index_jump() {
     // Node 2 dies. Node 1 takes its floating IP and continues with an index jump.
     let taken = as_node(1, media(2, 5001, 7, 8500..8600));
     let found = run([begun.clone(), taken.clone()].concat());
-    assert!(found.hold(), "{found:?}");
-    assert_eq!((found.moves, found.lent), (2, 0));
+    assert!(found.passed(), "{found:?}");
+    assert_eq!((found.moves, found.proxied), (2, 0));
     // Without an index jump, node 1 counts as a stale home.
     let stale = as_node(1, media(2, 5001, 7, 300..301));
     assert_eq!(run([begun.clone(), stale].concat()).older_after_newer, 1);
@@ -275,13 +275,17 @@ fn former_proxy_becomes_home_again_after_an_ice_restart() {
         media(2, 5001, 7, 8400..8404),
     ];
     let found = run(wire.concat());
-    assert_eq!((found.older_after_newer, found.lent), (4, 50), "{found:?}");
+    assert_eq!(
+        (found.older_after_newer, found.proxied),
+        (4, 50),
+        "{found:?}"
+    );
 }
 
 #[test]
 fn dtls_sequence_jump_identifies_a_floating_ip_takeover() {
     let as_node = |node: u8, mut datagram: Datagram| {
-        datagram.hardware = Hardware([2, 0, 0, 0, 0, node]);
+        datagram.mac = MacAddress([2, 0, 0, 0, 0, node]);
         datagram
     };
     let record = |number: u64| {
@@ -304,7 +308,7 @@ fn dtls_sequence_jump_identifies_a_floating_ip_takeover() {
     }
     taken.push(as_node(1, record((1 << 24) + 6)));
     let found = run(taken);
-    assert!(found.hold(), "{found:?}");
+    assert!(found.passed(), "{found:?}");
     assert_eq!(found.moves, 2);
     wire.push(as_node(1, record(6)));
     assert_eq!(run(wire).older_after_newer, 1);
@@ -336,7 +340,7 @@ fn unanswered_ice_check_does_not_change_the_home() {
     let mut wire = valid;
     wire.extend(connect(1, 5000, "c:z", None));
     wire.extend(media(1, 5000, 7, 81_800..81_900));
-    assert!(run(wire).hold());
+    assert!(run(wire).passed());
 }
 
 /// After a short partition, the client also sends the new ICE session's checks to its previous
@@ -360,8 +364,8 @@ fn proxying_ice_checks_does_not_make_a_node_the_home() {
     wire.extend(media(2, 5000, 9, 0..50));
     wire.extend(media(1, 5000, 8, 3..6));
     let found = run(wire.clone());
-    assert!(found.hold(), "{found:?}");
-    assert_eq!((found.moves, found.lent), (1, 6));
+    assert!(found.passed(), "{found:?}");
+    assert_eq!((found.moves, found.proxied), (1, 6));
     // Packets on the previous home's own stream are still violations.
     wire.extend(media(1, 5000, 7, 100..102));
     wire.extend(media(2, 5000, 9, 50..60));
