@@ -1,10 +1,12 @@
-//! One connection of an agent's worker: LiveKit's `WorkerMessage` and `ServerMessage`, and the jobs in the log.
+//! The session of one agent worker. It translates between LiveKit's worker protocol and the jobs in
+//! the Raft log.
 //!
 //! ```text
 //! state ─► follow ─► offers and terminations ─► worker
-//! worker ─► handle ─► Step::Propose ─► the log ─► its answer chooses the reply ─► worker
+//! worker ─► handle ─► Step::Propose ─► the log ─► reply for the result ─► worker
 //! ```
-//! The task for `/agent` in `flotilla-node` owns it. The log decides which worker gets which job.
+//! The `/agent` task in `flotilla-node` owns the session. The replicated state machine assigns jobs
+//! to workers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,20 +22,21 @@ use flotilla_model::map::Map;
 use flotilla_model::permission::Permission;
 use livekit_protocol as proto;
 use proto::server_message::Message;
-use proto::worker_message::Message as Said;
+use proto::worker_message::Message as Incoming;
 
 use crate::config::SessionConfig;
 use crate::convert;
 use crate::token::{self, Claims, VideoGrant};
 
-/// Lifetime of an agent's token, as with LiveKit.
+/// Lifetime of an agent's token in seconds, the same as in LiveKit.
 const TOKEN_LIFETIME_S: u64 = 3600;
-/// A load goes into the log when it has changed by this many percent.
+/// Minimum change of a worker's load, in percentage points, that is written to the log.
 const LOAD_STEP: u8 = 5;
-/// Jobs that one `migrate_job` may name.
+/// Maximum number of jobs in one `migrate_job` message.
 const MIGRATED_MAX: usize = 10_000;
 
-/// Whether a token lets a worker register. Tokens that a node has issued to a participant do not.
+/// Returns whether a token may register a worker. Tokens that a node issued to a participant may
+/// not.
 #[must_use]
 pub fn may_register(claims: &Claims) -> bool {
     claims.video.as_ref().is_some_and(|video| video.agent)
@@ -41,79 +44,80 @@ pub fn may_register(claims: &Claims) -> bool {
         && !claims.attributes.contains_key(JOB_ATTRIBUTE)
 }
 
-/// What the shell does for a worker's message.
+/// An action that the node performs in response to a worker's message.
 #[derive(Debug)]
 pub enum Step {
-    /// Send this.
+    /// Sends a message to the worker.
     Send(Box<Message>),
-    /// Propose this, then send the reply that fits the log's answer.
+    /// Proposes a command, then sends the reply for its result.
     Propose {
-        /// The change.
+        /// The command to propose.
         command: AgentCommand,
-        /// If it is applied.
+        /// The reply if the command is applied.
         applied: Option<Box<Message>>,
-        /// If it is refused.
+        /// The reply if the command is rejected.
         refused: Option<Box<Message>>,
     },
-    /// Count a message that makes no sense, for this reason.
+    /// Counts an invalid message under the given metric label.
     Discard(&'static str),
 }
 
-/// See the module's documentation.
+/// The protocol state of one agent worker's connection.
 #[derive(Debug)]
 pub struct WorkerSession {
-    /// Its id in the log.
+    /// The worker's id in the replicated state.
     pub id: WorkerId,
-    /// Its pool.
+    /// The worker's pool, which determines the jobs that it can receive.
     pub pool: Pool,
     config: Arc<SessionConfig>,
-    /// The key of the worker's own token signs those of its agents.
+    /// The API key of the worker's token. It also signs the tokens of the worker's agents.
     api_key: String,
     permission: Permission,
     load: Load,
-    /// Its jobs as of the last [`Self::follow`].
+    /// The worker's jobs as of the last [`Self::follow`].
     assigned: Map<JobId, JobPlace>,
-    /// When each of them was offered.
+    /// The time at which each assigned job was offered.
     offered: BTreeMap<JobId, UnixMillis>,
 }
 
 impl WorkerSession {
-    /// Takes a worker's first message.
+    /// Creates a session from a worker's first message.
     ///
     /// # Errors
-    /// Why that is no registration.
+    ///
+    /// Returns the reason if the message is not a valid registration.
     pub fn register(
         id: WorkerId,
         claims: &Claims,
         config: Arc<SessionConfig>,
         first: proto::WorkerMessage,
     ) -> Result<Self, &'static str> {
-        let Some(Said::Register(asked)) = first.message else {
+        let Some(Incoming::Register(request)) = first.message else {
             return Err("the first message must be a registration");
         };
         let kind = [JobKind::Room, JobKind::Publisher, JobKind::Participant]
             .into_iter()
-            .find(|kind| *kind as i32 == asked.r#type);
-        let everything = Permission {
+            .find(|kind| *kind as i32 == request.r#type);
+        let default_permission = Permission {
             can_update_metadata: true,
             ..Claims::default().permission()
         };
         Ok(Self {
             id,
             pool: Pool {
-                agent_name: asked.agent_name,
-                deployment: asked.deployment,
-                namespace: asked.namespace.unwrap_or_default(),
+                agent_name: request.agent_name,
+                deployment: request.deployment,
+                namespace: request.namespace.unwrap_or_default(),
                 kind: kind.ok_or("the job type is not known")?,
             },
             config,
             api_key: claims.iss.clone(),
             permission: Permission {
                 agent: true,
-                ..asked
+                ..request
                     .allowed_permissions
                     .as_ref()
-                    .map_or(everything, convert::permission)
+                    .map_or(default_permission, convert::permission)
             },
             load: Load::default(),
             assigned: Map::new(),
@@ -121,7 +125,7 @@ impl WorkerSession {
         })
     }
 
-    /// The answer to the registration, once the log has the worker.
+    /// Returns the registration response. Send it after the worker is committed to the log.
     #[must_use]
     pub fn registered(&self) -> Message {
         Message::Register(proto::RegisterWorkerResponse {
@@ -131,16 +135,16 @@ impl WorkerSession {
         })
     }
 
-    /// Whether [`Self::follow`] may have something to send. Costs a look-up.
+    /// Returns whether the worker's assignments may have changed since the last [`Self::follow`].
     #[must_use]
-    pub fn has_news(&self, state: &State) -> bool {
+    pub fn has_job_changes(&self, state: &State) -> bool {
         let assigned = state.agents.assignments.get(&self.id);
         assigned.map_or(!self.assigned.is_empty(), |all| {
             !all.shares_all_with(&self.assigned)
         })
     }
 
-    /// Offers the worker its new jobs, and ends those that it no longer has.
+    /// Returns offers for the worker's new jobs, and terminations for its removed jobs.
     pub fn follow(&mut self, state: &State) -> Vec<Message> {
         let assigned = state
             .agents
@@ -148,7 +152,8 @@ impl WorkerSession {
             .get(&self.id)
             .cloned()
             .unwrap_or_default();
-        // A job that the log still has was declined, or has moved to the worker's next connection.
+        // Do not terminate a job that still exists. It was declined, or moved to the worker's next
+        // connection.
         let ended = self
             .assigned
             .keys()
@@ -174,7 +179,7 @@ impl WorkerSession {
         messages
     }
 
-    /// Takes a message after the first.
+    /// Handles a message from a registered worker.
     pub fn handle(
         &mut self,
         now: UnixMillis,
@@ -182,19 +187,19 @@ impl WorkerSession {
         message: proto::WorkerMessage,
     ) -> Vec<Step> {
         let step = match message.message {
-            Some(Said::Ping(ping)) => {
+            Some(Incoming::Ping(ping)) => {
                 let pong = proto::WorkerPong {
                     last_timestamp: ping.timestamp,
                     timestamp: convert::millis(now),
                 };
                 Some(Step::Send(Box::new(Message::Pong(pong))))
             }
-            Some(Said::UpdateWorker(status)) => self.take_status(&status),
-            Some(Said::Availability(answer)) => Some(
-                self.take_answer(now, state, answer)
+            Some(Incoming::UpdateWorker(status)) => self.handle_status(&status),
+            Some(Incoming::Availability(answer)) => Some(
+                self.handle_availability(now, state, answer)
                     .unwrap_or(Step::Discard("late_answer")),
             ),
-            Some(Said::UpdateJob(report)) => {
+            Some(Incoming::UpdateJob(report)) => {
                 let update = match report.status() {
                     proto::JobStatus::JsPending | proto::JobStatus::JsRunning => JobUpdate::Running,
                     proto::JobStatus::JsSuccess => JobUpdate::Succeeded,
@@ -204,20 +209,20 @@ impl WorkerSession {
                 };
                 self.report(state, report.job_id.into(), update)
             }
-            Some(Said::MigrateJob(jobs)) => {
+            Some(Incoming::MigrateJob(jobs)) => {
                 let ids = jobs.job_ids.into_iter().take(MIGRATED_MAX);
                 return ids
                     .filter_map(|id| self.report(state, id.into(), JobUpdate::Running))
                     .collect();
             }
-            Some(Said::Register(_) | Said::SimulateJob(_)) | None => {
+            Some(Incoming::Register(_) | Incoming::SimulateJob(_)) | None => {
                 Some(Step::Discard("unsupported"))
             }
         };
         step.into_iter().collect()
     }
 
-    /// The change that brings the log up to the worker's last status, if that is worth an entry.
+    /// Returns a command that replicates the worker's load, if the load has changed enough.
     #[must_use]
     pub fn load_update(&self, state: &State) -> Option<AgentCommand> {
         let (known, load) = (state.agents.workers.get(&self.id)?.load, self.load);
@@ -226,14 +231,14 @@ impl WorkerSession {
         differs.then(|| AgentCommand::SetLoad(self.id.clone(), load))
     }
 
-    /// A worker with a load outside 0 to 1 is asked last.
-    fn take_status(&mut self, status: &proto::UpdateWorkerStatus) -> Option<Step> {
-        let is_sound = (0.0..=1.0).contains(&status.load);
+    /// Records the worker's status. A load outside 0 to 1 counts as 100 %.
+    fn handle_status(&mut self, status: &proto::UpdateWorkerStatus) -> Option<Step> {
+        let is_valid = (0.0..=1.0).contains(&status.load);
         let is_full = status.status.map_or(self.load.is_full, |status| {
             status != proto::WorkerStatus::WsAvailable as i32
         });
         self.load = Load {
-            percent: if is_sound {
+            percent: if is_valid {
                 (status.load * 100.0).round() as u8
             } else {
                 100
@@ -241,10 +246,10 @@ impl WorkerSession {
             jobs: self.assigned.len() as u32,
             is_full: is_full || status.draining,
         };
-        (!is_sound).then_some(Step::Discard("bad_load"))
+        (!is_valid).then_some(Step::Discard("bad_load"))
     }
 
-    fn take_answer(
+    fn handle_availability(
         &self,
         now: UnixMillis,
         state: &State,
@@ -319,7 +324,8 @@ impl WorkerSession {
         })))
     }
 
-    /// A worker that runs an attempt which is over is told to end it.
+    /// Handles a job status update. Sends a termination if the worker still runs an attempt that
+    /// has ended.
     fn report(&self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
         let runs = update == JobUpdate::Running;
         let refused = runs.then(|| Box::new(termination(&id)));
@@ -341,7 +347,7 @@ fn termination(id: &JobId) -> Message {
     })
 }
 
-/// A job with the present state of its room and participant.
+/// Converts a job to protobuf, with the current state of its room and participant.
 pub(crate) fn job_in_room(view: JobView<'_>, config: &SessionConfig) -> proto::Job {
     let room = convert::room(view.room, &config.enabled_codecs);
     let mut job = job_info(
@@ -401,7 +407,7 @@ pub(crate) fn job_info(
     }
 }
 
-/// Times of jobs and dispatches are nanoseconds since 1970.
+/// Converts a time to Unix nanoseconds, the unit of job and dispatch timestamps.
 pub(crate) fn nanos(at: UnixMillis) -> i64 {
     convert::millis(at).saturating_mul(1_000_000)
 }

@@ -20,9 +20,9 @@ pub mod webhook;
 
 pub use error::{ApiError, Code};
 use json::Described;
-pub use room::{Answer, Query, SendData};
+pub use room::{Query, Responder, SendData};
 
-/// How bodies are written.
+/// The encoding of request and response bodies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
     /// `application/protobuf`.
@@ -32,10 +32,11 @@ pub enum Format {
 }
 
 impl Format {
-    /// From a `Content-Type` header.
+    /// Parses a `Content-Type` header.
     ///
     /// # Errors
-    /// `bad_route`, as Twirp has it, for anything else.
+    ///
+    /// Returns `bad_route` for an unsupported type, as Twirp specifies.
     pub fn of(content_type: &str) -> Result<Self, ApiError> {
         let media_type = content_type.split(';').next().unwrap_or_default().trim();
         if media_type.eq_ignore_ascii_case("application/protobuf") {
@@ -78,51 +79,53 @@ impl Format {
     }
 }
 
-/// A request with everything that deciding it needs.
+/// An authenticated Twirp request and its context.
 #[derive(Clone, Copy, Debug)]
 pub struct ApiRequest<'a> {
-    /// Method, the last part of the path.
+    /// The method name, which is the last segment of the path.
     pub method: &'a str,
-    /// How body and response are written.
+    /// The encoding of the request and the response.
     pub format: Format,
-    /// Body.
+    /// The encoded request body.
     pub body: &'a [u8],
-    /// What the token says.
+    /// The claims of the verified token.
     pub claims: &'a Claims,
     /// The node's configuration.
     pub config: &'a SessionConfig,
-    /// Id that the caller gives to all attempts of one call.
+    /// The caller's idempotency key, which is the same for all retries of a call.
     pub request_id: Option<RequestId>,
-    /// Now, and no earlier than anything the node has seen: tokens issued before are revoked by default.
+    /// The current time, and at least the latest time that the node has seen. It is the default
+    /// cutoff for token revocation.
     pub now: UnixMillis,
 }
 
-/// What a request comes to.
+/// The action that the node must execute for a request.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Call {
-    /// Ask the log for a change; [`Answer::finish`] makes the response of its outcome.
+    /// Proposes a command. [`Responder::finish`] encodes the response from its result.
     Propose {
-        /// The change.
+        /// The command to propose.
         command: Command,
-        /// A second change, to be asked for whatever became of the first.
+        /// A second command to propose, regardless of the first command's result.
         after: Option<Command>,
-        /// The response to make of the first one's outcome.
-        answer: Answer,
+        /// Encodes the response from the first command's result.
+        answer: Responder,
     },
-    /// Read the state, up to date; [`Query::run`] makes the response.
+    /// Performs a linearizable read. [`Query::run`] encodes the response.
     Read(Query),
-    /// Send data to participants; [`SendData::message`] and [`SendData::finish`].
+    /// Sends [`SendData::message`] to participants. [`SendData::finish`] encodes the response.
     Send(SendData),
-    /// Call a participant's method.
+    /// Calls an RPC method on a participant's client.
     Rpc(rpc::Rpc),
     /// A call of `AgentDispatchService`.
     Dispatch(dispatch::DispatchCall),
 }
 
-/// Reads a request and checks that the token allows it.
+/// Decodes a request and checks that its token permits it.
 ///
 /// # Errors
-/// An [`ApiError`] that is the response.
+///
+/// Returns the Twirp error to send to the caller.
 pub fn parse(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     match request.method {
         "CreateRoom" => room::create_room(request, ids),
@@ -136,7 +139,7 @@ pub fn parse(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiEr
         "UpdateSubscriptions" => room::update_subscriptions(request),
         "SendData" => room::send_data(request),
         "UpdateRoomMetadata" => room::update_room_metadata(request),
-        "MoveParticipant" | "ForwardParticipant" => room::send_to_room(request, ids),
+        "MoveParticipant" | "ForwardParticipant" => room::move_or_forward(request, ids),
         "PerformRpc" => rpc::perform(request, ids),
         "CreateDispatch" => dispatch::create(request, ids),
         "DeleteDispatch" => dispatch::delete(request),
@@ -171,7 +174,7 @@ impl ApiRequest<'_> {
         if name.is_empty() {
             return Err(ApiError::new(Code::InvalidArgument, "no room name"));
         }
-        check(
+        check_size(
             "room name length",
             name.len(),
             self.config.limits.room_name_bytes_max,
@@ -184,7 +187,7 @@ impl ApiRequest<'_> {
     }
 
     fn check_metadata(&self, metadata: &str) -> Result<(), ApiError> {
-        check(
+        check_size(
             "metadata size",
             metadata.len(),
             self.config.limits.metadata_bytes_max,
@@ -192,8 +195,8 @@ impl ApiRequest<'_> {
     }
 }
 
-/// Refuses what is longer than its limit, in bytes.
-fn check(what: &str, bytes: usize, limit: usize) -> Result<(), ApiError> {
+/// Returns `invalid_argument` if `bytes` exceeds `limit`.
+fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), ApiError> {
     if bytes <= limit {
         return Ok(());
     }
@@ -203,7 +206,7 @@ fn check(what: &str, bytes: usize, limit: usize) -> Result<(), ApiError> {
     ))
 }
 
-/// No participant has an empty identity.
+/// Parses an identity. An empty one yields `not_found`, because no participant can have it.
 fn identity(text: &str) -> Result<Identity, ApiError> {
     if text.is_empty() {
         return Err(ApiError::rejected(&Rejection::ParticipantNotFound));

@@ -1,4 +1,4 @@
-//! What sessions and the room service are told by the node's configuration. Immutable.
+//! The immutable configuration of sessions and the server API.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,51 +10,52 @@ use crate::ice_servers::IceServer;
 use crate::room_config::RoomTemplate;
 use crate::token::Keys;
 
-/// LiveKit's server version whose wire behaviour we keep. Clients switch features on it, so it is
-/// not our own version.
+/// The LiveKit server version that this server is compatible with. Clients enable features based on
+/// it, so it replaces Flotilla's own version.
 pub const COMPATIBLE_VERSION: &str = "1.13.5";
 
-/// Signal protocol version we speak.
+/// The supported version of LiveKit's signal protocol.
 pub const PROTOCOL: i32 = 18;
 
-/// Sizes and counts a client may reach. Each one that falls refuses clients that lived with it.
+/// Per-client limits on sizes, counts and rates.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionLimits {
-    /// Bytes of one signal message, on the wire and inflated.
+    /// Maximum size of a signal message in bytes, both compressed and decompressed.
     pub signal_message_bytes_max: usize,
-    /// Bytes of an inflated `join_request`.
+    /// Maximum size of a decompressed `join_request`, in bytes.
     pub join_request_bytes_max: usize,
-    /// Bytes of a room's or participant's metadata.
+    /// Maximum size of room or participant metadata, in bytes.
     pub metadata_bytes_max: usize,
-    /// Bytes of a participant's attributes, keys and values together.
+    /// Maximum total size of a participant's attribute keys and values, in bytes.
     pub attributes_bytes_max: usize,
-    /// Bytes of a room's name.
+    /// Maximum length of a room name, in bytes.
     pub room_name_bytes_max: usize,
-    /// Bytes of an identity.
+    /// Maximum length of an identity, in bytes.
     pub identity_bytes_max: usize,
-    /// Bytes of a participant's or track's name.
+    /// Maximum length of a participant or track name, in bytes.
     pub name_bytes_max: usize,
-    /// Tracks that a participant may have published at once.
+    /// Maximum number of published tracks per participant.
     pub tracks_max: usize,
-    /// Changes that wait for the log, per session. Beyond it requests are refused.
+    /// Maximum number of pending proposals per session. Further requests are rejected.
     pub proposals_max: usize,
-    /// Bytes of data messages kept per channel until it opens. Beyond it the oldest go.
+    /// Maximum bytes queued for a data channel that is not open yet. A full queue drops its oldest
+    /// messages.
     pub data_queue_bytes_max: usize,
-    /// Bytes of one data message.
+    /// Maximum size of a data message, in bytes.
     pub data_message_bytes_max: usize,
-    /// Bytes of a data blob's key.
+    /// Maximum length of a data blob's key, in bytes.
     pub data_blob_key_bytes_max: usize,
-    /// Bytes of all data blobs that a participant keeps, with their keys.
+    /// Maximum total size of a participant's data blobs and their keys, in bytes.
     pub data_blobs_bytes_max: usize,
-    /// Bytes of one participant update; larger ones are split.
+    /// Maximum size of a participant update, in bytes. Larger updates are split.
     pub update_bytes_max: usize,
-    /// Tracks that one client request may name.
+    /// Maximum number of tracks in one client request.
     pub tracks_per_request_max: usize,
-    /// Offers per second that a client's connection answers; 0: no limit. Beyond it only the newest
-    /// is answered.
+    /// Maximum SDP offers answered per second and connection, or 0 for no limit. Above this rate,
+    /// only the newest offer is answered.
     pub offers_per_second: u32,
-    /// Bytes per second about one participant that another client is sent; 0: no limit. Beyond it
-    /// updates are merged.
+    /// Maximum rate of updates about one participant to one client, in bytes per second, or 0 for
+    /// no limit. Faster updates are merged.
     pub update_bytes_per_second: u32,
 }
 
@@ -82,7 +83,7 @@ impl Default for SessionLimits {
     }
 }
 
-/// A codec as `Room.enabled_codecs` and `JoinResponse.enabled_publish_codecs` name it.
+/// An entry of `Room.enabled_codecs` and `JoinResponse.enabled_publish_codecs`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EnabledCodec {
     /// MIME type, e.g. `video/VP8`.
@@ -91,36 +92,36 @@ pub struct EnabledCodec {
     pub fmtp: String,
 }
 
-/// Everything a session needs to know of its node.
+/// The node settings that sessions and the server API use.
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Its region's name.
+    /// The name of this node's region.
     pub region: String,
-    /// Version told to clients; see [`COMPATIBLE_VERSION`].
+    /// The version reported to clients, see [`COMPATIBLE_VERSION`].
     pub server_version: String,
     /// Free text in `ServerInfo.debug_info`.
     pub debug_info: String,
     /// API keys; the first one signs refreshed tokens.
     pub keys: Keys,
-    /// TURN servers that clients are told.
+    /// The TURN servers advertised to clients.
     pub ice_servers: Vec<IceServer>,
-    /// Sizes and counts.
+    /// Per-client limits.
     pub limits: SessionLimits,
-    /// How often clients ping. When it falls, dead nodes are noticed sooner.
+    /// Interval between client pings. A shorter interval lets clients detect a dead node sooner.
     pub ping_interval: Duration,
     /// How long clients wait for any message before they reconnect.
     pub ping_timeout: Duration,
-    /// Rooms come into being when the first participant joins.
+    /// Whether the first join creates a missing room.
     pub auto_create: bool,
     /// Options of rooms that are created by a join.
     pub room_defaults: RoomOptions,
-    /// Administrators may unmute tracks.
+    /// Whether the server API may unmute tracks.
     pub remote_unmute: bool,
-    /// Participants may keep data blobs for one another.
+    /// Whether participants may store data blobs.
     pub data_blobs: bool,
-    /// Clients may publish data tracks.
+    /// Whether clients may publish data tracks.
     pub data_tracks: bool,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
@@ -128,25 +129,25 @@ pub struct SessionConfig {
     pub enabled_codecs: Vec<EnabledCodec>,
     /// How often a client gets a new token.
     pub refresh_interval: Duration,
-    /// How long a refreshed token lives, unless the original one lives longer.
+    /// Minimum lifetime of a refreshed token. A later expiry of the original token is preserved.
     pub refresh_lifetime: Duration,
-    /// How long a session whose signal connection went away waits for the client.
+    /// Timeout for a client to resume after its signal connection closes.
     pub resume_timeout: Duration,
-    /// The same after its media failed as well, or never came up.
+    /// The shorter resume timeout that applies if the media connection has also failed or never
+    /// connected.
     pub media_failed_timeout: Duration,
-    /// Rooms with more participants than this get the comings and goings of pure subscribers in
-    /// batches.
+    /// Room size above which join and leave updates of non-publishers are batched.
     pub update_batch_above: usize,
-    /// How long such a batch collects.
+    /// Interval between batched participant updates.
     pub update_batch_interval: Duration,
-    /// Least time between two `room_update`s that only carry new counts.
+    /// Minimum interval between `room_update` messages that only change participant counts.
     pub room_update_interval: Duration,
-    /// Pause before a change that found no quorum is asked for again.
+    /// Delay before retrying a proposal that found no quorum.
     pub proposal_retry_interval: Duration,
 }
 
 impl SessionConfig {
-    /// LiveKit's defaults for a node and its keys.
+    /// Creates a configuration with LiveKit's defaults.
     #[must_use]
     pub fn new(node: NodeId, keys: Keys) -> Self {
         let codec = |mime: &str| EnabledCodec {

@@ -1,8 +1,8 @@
-//! The upgrade request: query parameters (v0) and `join_request` (v1) into [`JoinParameters`].
+//! Parses the WebSocket upgrade request into [`JoinParameters`], from query parameters (v0) or a
+//! `join_request` (v1).
 //!
-//! `flotilla-node` hands in path, query and `Authorization` header of `/rtc`, `/rtc/v1` and their
-//! `/validate`; what comes out goes to `session::Session::join` or, for a resume, to a running
-//! session. Refusals are HTTP statuses with a plain text body, which clients show or act upon.
+//! `flotilla-node` calls it for `/rtc`, `/rtc/v1` and their `/validate` paths. The result starts or
+//! resumes a session. Errors are HTTP statuses with a plain text body.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -24,18 +24,18 @@ use crate::config::SessionConfig;
 use crate::room_config::RoomTemplate;
 use crate::token::{self, Claims, TokenError};
 
-/// A refusal before the upgrade: status and plain text.
+/// An HTTP error response to an upgrade request.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{status}: {text}")]
 pub struct HttpError {
     /// HTTP status.
     pub status: u16,
-    /// Body.
+    /// The plain text body.
     pub text: String,
 }
 
 impl HttpError {
-    /// 400: the request cannot be understood.
+    /// Creates a 400 error for a malformed request.
     #[must_use]
     pub fn bad_request(text: impl Into<String>) -> Self {
         Self {
@@ -44,7 +44,7 @@ impl HttpError {
         }
     }
 
-    /// 503: not now. Clients may come back.
+    /// Creates a 503 error, after which clients may retry.
     #[must_use]
     pub fn unavailable(text: impl Into<String>) -> Self {
         Self {
@@ -55,7 +55,7 @@ impl HttpError {
 }
 
 impl From<TokenError> for HttpError {
-    /// 401, which clients take as final.
+    /// Creates a 401 error, which clients do not retry.
     fn from(error: TokenError) -> Self {
         Self {
             status: 401,
@@ -67,7 +67,7 @@ impl From<TokenError> for HttpError {
 impl From<&Rejection> for HttpError {
     fn from(rejection: &Rejection) -> Self {
         let status = match rejection {
-            // JavaScript clients know this one by its text.
+            // JavaScript clients recognize this error by its text.
             Rejection::RoomNotFound => 404,
             Rejection::TokenRevoked | Rejection::NotPermitted(_) => 401,
             Rejection::LimitExceeded(_) => 400,
@@ -80,68 +80,70 @@ impl From<&Rejection> for HttpError {
     }
 }
 
-/// Which of LiveKit's paths was asked for.
+/// The signal endpoint that a client requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Endpoint {
-    /// `/rtc`: two peer connections, unless a `join_request` comes along.
+    /// `/rtc`: two peer connections, or one if the query has a `join_request`.
     V0,
     /// `/rtc/v1`: one peer connection, `join_request` required.
     V1,
 }
 
-/// The client wants its session back.
+/// A client's request to resume its session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reconnect {
-    /// Its session. v0 clients of old leave it out: then the identity's present one is meant.
+    /// The session's sid. Older v0 clients omit it, which selects the identity's current session.
     pub sid: Option<ParticipantSid>,
     /// `livekit.ReconnectReason` number.
     pub reason: i32,
 }
 
-/// What a client asks for when it connects.
+/// The options of a connecting client.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct JoinParameters {
-    /// The client.
+    /// The client's SDK and platform.
     pub client: ClientInfo,
-    /// One peer connection instead of two.
+    /// Whether the client uses one peer connection instead of two.
     pub single_peer_connection: bool,
-    /// Wants every track.
+    /// Whether the client subscribes to all media tracks automatically.
     pub auto_subscribe: bool,
-    /// The same for data tracks.
+    /// Whether the client subscribes to all data tracks automatically.
     pub auto_subscribe_data: bool,
-    /// Adapts to the size of its video elements.
+    /// Whether the client requests video quality by the size of its video elements.
     pub adaptive_stream: bool,
-    /// Room of the query, which must be the token's.
+    /// The room named in the query. If set, it must match the token's room.
     pub room: String,
-    /// Metadata that replaces the token's; empty: keeps it.
+    /// Participant metadata. Unless empty, it overrides the token's metadata.
     pub metadata: String,
-    /// Attributes that are added to the token's.
+    /// Participant attributes, merged into those of the token.
     pub attributes: BTreeMap<String, String>,
-    /// Tracks it is about to publish.
+    /// Tracks that the client publishes as part of the join.
     pub add_tracks: Vec<AddTrackRequest>,
-    /// Its first offer.
+    /// The client's initial SDP offer.
     pub publisher_offer: Option<SessionDescription>,
-    /// Wants its session back.
+    /// Set if the client resumes a session.
     pub reconnect: Option<Reconnect>,
-    /// What it knows of that session.
+    /// The client's view of the session that it resumes.
     pub sync_state: Option<SyncState>,
-    /// Set if the connection only publishes (`publish=`): the identity in its token.
+    /// The token's original identity, if this is a publish-only connection (`publish=`).
     pub publishes_for: Option<Identity>,
 }
 
 /// A verified upgrade request.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Connect {
-    /// What the token says.
+    /// The claims of the verified token.
     pub claims: Claims,
-    /// What the client asks for.
+    /// The client's options.
     pub parameters: JoinParameters,
 }
 
-/// Reads and checks an upgrade request. `authorization` is that header's value.
+/// Parses and authenticates an upgrade request. `authorization` is the value of the `Authorization`
+/// header.
 ///
 /// # Errors
-/// 401 for tokens, 400 for everything that cannot be understood or breaks a limit.
+///
+/// Returns 401 for token errors, and 400 for a malformed request or an exceeded limit.
 pub fn connect(
     endpoint: Endpoint,
     query: &str,
@@ -176,14 +178,14 @@ pub fn connect(
     Ok(Connect { claims, parameters })
 }
 
-/// `publish`, which only the older form of the query has.
+/// Returns the `publish` parameter. It is ignored if the query has a `join_request`.
 fn publish_name(query: &Query) -> Option<&str> {
     let is_set = |name| query.get(name).filter(|value| !value.is_empty());
     is_set("publish").filter(|_| is_set("join_request").is_none())
 }
 
-/// Makes the claims those of a connection that only publishes: a participant of its own, `IDENTITY#NAME`.
-/// Returns the identity in the token.
+/// Rewrites the claims for a publish-only connection, which joins as the separate participant
+/// `IDENTITY#NAME`. Returns the original identity.
 fn become_publisher(claims: &mut Claims, name: &str) -> Result<Identity, HttpError> {
     if !claims.permission().can_publish {
         return Err(HttpError {
@@ -193,7 +195,7 @@ fn become_publisher(claims: &mut Claims, name: &str) -> Result<Identity, HttpErr
     }
     let suffix = format!("#{name}");
     let identity = claims.identity().to_owned();
-    // A token that the server renewed has the whole name already.
+    // A refreshed token already has the suffix.
     let owner = identity.strip_suffix(&suffix).unwrap_or(&identity);
     claims.sub = format!("{owner}{suffix}");
     claims.video.get_or_insert_default().can_subscribe = Some(false);
@@ -241,10 +243,11 @@ fn check(
     Ok(())
 }
 
-/// Reads the parameters of a query string, without any check of the token.
+/// Parses a query string without verifying its token.
 ///
 /// # Errors
-/// 400 if the query or its `join_request` cannot be understood.
+///
+/// Returns 400 if the query or its `join_request` is malformed.
 pub fn parameters(
     endpoint: Endpoint,
     query: &str,
@@ -274,10 +277,11 @@ fn parse_parameters(
     Ok(parameters)
 }
 
-/// Reads a `join_request`: base64 in either alphabet, padded or not, of a `WrappedJoinRequest`.
+/// Decodes a `join_request` parameter, which is a `WrappedJoinRequest` in base64.
 ///
 /// # Errors
-/// 400 if any layer is malformed or it inflates to more than `bytes_max`.
+///
+/// Returns 400 if it is malformed or decompresses to more than `bytes_max` bytes.
 pub fn decode_join_request(text: &[u8], bytes_max: usize) -> Result<JoinRequest, HttpError> {
     let malformed = |what: &str| HttpError::bad_request(format!("join_request: {what}"));
     if text.len() > bytes_max.saturating_mul(2) {
@@ -305,8 +309,8 @@ pub fn decode_join_request(text: &[u8], bytes_max: usize) -> Result<JoinRequest,
     JoinRequest::decode(bytes.as_slice()).map_err(|_| malformed("not a JoinRequest"))
 }
 
-/// Both alphabets at once, padded or not: SDKs differ.
-pub(crate) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
+/// Decodes standard or URL-safe base64, with or without padding, because SDKs differ.
+fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
         .with_decode_padding_mode(DecodePaddingMode::Indifferent)
         .with_decode_allow_trailing_bits(true);
@@ -314,7 +318,7 @@ pub(crate) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     let url_safe: Vec<u8> = text
         .iter()
         .map(|byte| match byte {
-            // A `+` that nobody percent-encoded arrives as a space.
+            // A `+` without percent-encoding arrives as a space.
             b'+' | b' ' => b'-',
             b'/' => b'_',
             other => *other,
@@ -407,7 +411,7 @@ fn capability(name: &str) -> Option<i32> {
         .filter(|number| *number != 0)
 }
 
-/// `livekit.ClientInfo.SDK` from the texts that SDKs put into the query.
+/// Maps the `sdk` query parameter to a `livekit.ClientInfo.SDK` number.
 fn sdk(text: &str) -> i32 {
     use client_info::Sdk;
     let sdk = match text.to_ascii_lowercase().as_str() {
@@ -431,10 +435,10 @@ fn sdk(text: &str) -> i32 {
     sdk as i32
 }
 
-/// Most parameters that a query may have.
+/// Maximum number of query parameters. Further ones are ignored.
 const PARAMETERS_MAX: usize = 64;
 
-/// A parsed query string. The first of equal names counts.
+/// A parsed query string. For a repeated name, the first value wins.
 struct Query(Vec<(String, String)>);
 
 impl Query {
@@ -458,7 +462,7 @@ impl Query {
         Some(value)
     }
 
-    /// LiveKit's idea of a boolean: `1` or `true`.
+    /// Parses a boolean parameter. As in LiveKit, only `1` and `true` are true.
     fn flag(&self, name: &str) -> Option<bool> {
         self.get(name)
             .map(|value| value == "1" || value.eq_ignore_ascii_case("true"))

@@ -1,4 +1,5 @@
-//! Model ↔ LiveKit's messages, field by field. Used by sessions and by the room service.
+//! Conversions between model types and LiveKit's protobuf messages, for sessions and the server
+//! API.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +19,13 @@ mod track;
 
 pub use track::{codecs, track_info, track_of};
 
-/// A room as clients and the API see it. Costs a walk over its participants.
+/// Converts a room to protobuf. Takes time linear in the number of participants.
 #[must_use]
 pub fn room(room: &Room, enabled_codecs: &[EnabledCodec]) -> proto::Room {
     room_summary(&room.summary(), enabled_codecs)
 }
 
-/// The same from a summary.
+/// Converts a room summary to protobuf.
 #[must_use]
 pub fn room_summary(summary: &RoomSummary, enabled_codecs: &[EnabledCodec]) -> proto::Room {
     let named = proto::Room {
@@ -57,7 +58,7 @@ fn seconds(milliseconds: u64) -> u32 {
     u32::try_from(milliseconds / 1000).unwrap_or(u32::MAX)
 }
 
-/// A codec as the server enables it.
+/// Converts an enabled codec to protobuf.
 #[must_use]
 pub fn codec(codec: &EnabledCodec) -> proto::Codec {
     proto::Codec {
@@ -66,7 +67,7 @@ pub fn codec(codec: &EnabledCodec) -> proto::Codec {
     }
 }
 
-/// A participant as others see it: with the tracks that have been announced.
+/// Converts a participant to protobuf. Includes only the tracks already announced to the room.
 #[must_use]
 pub fn participant_info(participant: &Participant) -> proto::ParticipantInfo {
     let data_tracks = &participant.extension.data_tracks;
@@ -100,7 +101,7 @@ pub(crate) fn data_track_info(track: &DataTrack) -> Option<proto::DataTrackInfo>
     prost::Message::decode(&*track.info).ok()
 }
 
-/// A participant with nothing but its identity and sid.
+/// Returns a `ParticipantInfo` with only the identity and sid.
 pub(crate) fn named_info(identity: &Identity, sid: &ParticipantSid) -> proto::ParticipantInfo {
     proto::ParticipantInfo {
         sid: sid.to_string(),
@@ -109,7 +110,7 @@ pub(crate) fn named_info(identity: &Identity, sid: &ParticipantSid) -> proto::Pa
     }
 }
 
-/// A participant that has left.
+/// Returns the `ParticipantInfo` of a participant that has left.
 #[must_use]
 pub fn departed_info(participant: &Participant, reason: LeaveReason) -> proto::ParticipantInfo {
     proto::ParticipantInfo {
@@ -119,7 +120,7 @@ pub fn departed_info(participant: &Participant, reason: LeaveReason) -> proto::P
     }
 }
 
-/// A permission as messages carry it.
+/// Converts a permission to protobuf.
 #[must_use]
 #[expect(deprecated, reason = "older clients read `recorder` and `agent`")]
 pub fn permission_info(permission: &Permission) -> proto::ParticipantPermission {
@@ -141,7 +142,7 @@ pub fn permission_info(permission: &Permission) -> proto::ParticipantPermission 
     }
 }
 
-/// A permission as an administrator sets it.
+/// Converts a permission from protobuf.
 #[must_use]
 #[expect(deprecated, reason = "older API clients set `recorder` and `agent`")]
 pub fn permission(info: &proto::ParticipantPermission) -> Permission {
@@ -162,18 +163,19 @@ pub fn permission(info: &proto::ParticipantPermission) -> Permission {
     }
 }
 
-/// Largest subscription permission of a client, bytes: each publisher's is in the memory of every
-/// node. It has room for some thousand subscribers.
+/// Maximum size of a publisher's subscription permission, in bytes. Every node stores it in memory.
+/// The limit fits a few thousand subscribers.
 pub const SUBSCRIPTION_PERMISSION_BYTES_MAX: usize = 256 << 10;
 
-/// A publisher's subscription permission. Sids are looked up in the room; unknown ones are left out.
+/// Converts a subscription permission from protobuf. Resolves sids in `room` and ignores unknown
+/// ones.
 #[must_use]
 pub fn subscription_permission(
     info: &proto::SubscriptionPermission,
     room: &Room,
 ) -> SubscriptionPermission {
     if info.all_participants {
-        // Everything is allowed, so single permissions add nothing.
+        // All participants may subscribe, so per-participant entries are redundant.
         return SubscriptionPermission::default();
     }
     let by_sid = info.track_permissions.iter();
@@ -208,7 +210,7 @@ pub fn subscription_permission(
     }
 }
 
-/// The client as replicated.
+/// Returns the client information for the replicated state.
 #[must_use]
 pub fn client(parameters: &JoinParameters) -> Client {
     let info = &parameters.client;
@@ -225,7 +227,7 @@ pub fn client(parameters: &JoinParameters) -> Client {
     }
 }
 
-/// What this server says of itself.
+/// Returns this node's `ServerInfo`.
 #[must_use]
 pub fn server_info(config: &SessionConfig) -> proto::ServerInfo {
     proto::ServerInfo {
@@ -239,8 +241,8 @@ pub fn server_info(config: &SessionConfig) -> proto::ServerInfo {
     }
 }
 
-/// Bytes by which clients with end-to-end encryption know frames that the server made. The same for
-/// all sessions of a room, whichever node serves them.
+/// Returns the trailer that marks server-injected frames for clients with end-to-end encryption.
+/// All nodes derive the same trailer for a room.
 #[must_use]
 pub fn sif_trailer(room: &RoomSid) -> Vec<u8> {
     let first = fnv1a(room.as_str().as_bytes());
@@ -248,7 +250,7 @@ pub fn sif_trailer(room: &RoomSid) -> Vec<u8> {
     [first.to_be_bytes(), second.to_be_bytes()].concat()
 }
 
-/// A source from its number; unknown ones count as `Unknown`.
+/// Converts a protobuf `TrackSource` number. Unknown numbers map to `Unknown`.
 #[must_use]
 pub fn source(number: i32) -> Source {
     match number {
@@ -260,7 +262,7 @@ pub fn source(number: i32) -> Source {
     }
 }
 
-/// A quality from its number; unknown ones count as `High`.
+/// Converts a protobuf `VideoQuality` number. Unknown numbers map to `High`.
 #[must_use]
 pub fn quality(number: i32) -> Quality {
     match number {
@@ -271,7 +273,7 @@ pub fn quality(number: i32) -> Quality {
     }
 }
 
-/// The request that the `roomConfig` of a token stands for.
+/// Converts a token's `roomConfig` into the equivalent `CreateRoomRequest`.
 #[must_use]
 pub fn create_room_request(config: Option<&proto::RoomConfiguration>) -> proto::CreateRoomRequest {
     let config = config.cloned().unwrap_or_default();
@@ -289,7 +291,7 @@ pub fn create_room_request(config: Option<&proto::RoomConfiguration>) -> proto::
     }
 }
 
-/// Options of a room that a request names; zero where it says nothing ([`RoomOptions::or`]).
+/// Extracts the room options of a request. Unset options are zero, see [`RoomOptions::or`].
 #[must_use]
 pub fn room_options(request: &proto::CreateRoomRequest) -> RoomOptions {
     RoomOptions {
@@ -303,7 +305,7 @@ pub fn room_options(request: &proto::CreateRoomRequest) -> RoomOptions {
     }
 }
 
-/// Milliseconds as messages carry them.
+/// Converts a time to the signed Unix milliseconds of protobuf messages.
 #[must_use]
 pub fn millis(at: UnixMillis) -> i64 {
     i64::try_from(at.0).unwrap_or(i64::MAX)

@@ -1,8 +1,8 @@
 //! Data messages between participants.
 //!
-//! `session::data` rewrites what a client sends into a [`DataOut`], which the shell hands to every
-//! session of the room here and on other nodes; those pick what is for them. The node keeps one
-//! [`Cache`] per room for those who have just joined and one [`Nonces`] for the API's `SendData`.
+//! `session::data` turns a client's packet into a [`DataOut`]. The node delivers it to the room's
+//! sessions on all nodes, and each session filters by destination. Per room, the node keeps a
+//! [`Cache`] for replay and [`Nonces`] to deduplicate `SendData` calls.
 
 mod cache;
 mod packet;
@@ -15,39 +15,40 @@ use flotilla_model::room::Room;
 use crate::media::Channel;
 
 pub use cache::{Cache, Nonces, Sent};
-pub use packet::{Inspected, PacketError, Rewrite, content, inspect, nonce, rewrite};
+pub use packet::{PacketError, Rewrite, RoutingFields, content, inspect, nonce, rewrite};
 
-/// A data message on its way to others, as one node tells another.
+/// A data message in transit between sessions or nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DataOut {
-    /// Who sent it; empty if the API did or if the sender is hidden.
+    /// The sender's sid. Empty for the server API and for hidden senders.
     pub from: ParticipantSid,
-    /// Its identity, by which a session knows its own messages.
+    /// The sender's identity, which prevents echoing the message back.
     pub from_identity: Identity,
-    /// Channel it came on and goes out on.
+    /// The data channel on which the message is received and forwarded.
     pub channel: Channel,
-    /// Who is to get it; empty: everybody else.
+    /// The recipients. An empty list means all participants except the sender.
     pub destinations: Vec<Identity>,
-    /// The sender's number of it, 0 if it has none. Receivers take each number once.
+    /// The sender's sequence number, or 0 if it has none. Receivers use it to drop duplicates.
     pub sequence: u32,
     /// Field number of the packet's content in `livekit.DataPacket`; see [`content`].
     pub content: u32,
-    /// The `livekit.DataPacket` as it goes out.
+    /// The encoded `livekit.DataPacket` for the recipients.
     pub payload: Bytes,
 }
 
-/// Where a data track's packet has its handle, and the least length of such a packet.
+/// Byte range of the track handle in a data track packet's header.
 pub(crate) const TRACK_HANDLE: std::ops::Range<usize> = 2..4;
 const TRACK_HEADER_LEN: usize = 12;
 
 impl DataOut {
-    /// Whether it is reliable and has its sender's number. Only such messages are sent again.
+    /// Returns whether the message is reliable and has a sequence number. Only such messages are
+    /// replayed.
     #[must_use]
     pub fn is_numbered(&self) -> bool {
         self.sequence != 0 && self.channel == Channel::Reliable
     }
 
-    /// For a packet of a data track: its publisher and track in a room.
+    /// Looks up the publisher and track of a data track packet in `room`.
     #[must_use]
     pub fn data_track<'a>(&self, room: &'a Room) -> Option<(&'a Participant, &'a TrackSid)> {
         let handle =
@@ -62,7 +63,8 @@ impl DataOut {
         ))
     }
 
-    /// As [`Self::is_for`], but a data track's packet is only for its subscribers.
+    /// Returns a predicate for the recipients. It extends [`Self::is_for`] by limiting data track
+    /// packets to subscribers.
     pub fn audience<'a>(&'a self, room: Option<&'a Room>) -> impl Fn(&Identity) -> bool + 'a {
         let is_of_track = self.channel == Channel::DataTrack;
         let source = room
@@ -77,7 +79,7 @@ impl DataOut {
         move |identity| self.is_for(identity) && (!is_of_track || handle(identity).is_some())
     }
 
-    /// Whether this participant is to get it.
+    /// Returns whether the message is addressed to `identity`.
     #[must_use]
     pub fn is_for(&self, identity: &Identity) -> bool {
         self.from_identity != *identity

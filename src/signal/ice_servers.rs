@@ -1,6 +1,7 @@
-//! The TURN servers that a client is told at a join or resume, and their credentials.
+//! The TURN servers and credentials that a client receives when it joins or resumes.
 //!
-//! The embedded server has LiveKit's credentials. They follow from an API key, so every node can check them.
+//! The embedded server uses LiveKit's credential scheme. Credentials derive from an API key, so
+//! every node can verify them.
 
 use std::time::Duration;
 
@@ -16,9 +17,9 @@ const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 /// A TURN server.
 #[derive(Clone)]
 pub struct IceServer {
-    /// Its URLs (RFC 7065).
+    /// The server's URLs (RFC 7065).
     pub urls: Vec<String>,
-    /// How clients log in.
+    /// The credential scheme.
     pub login: Login,
 }
 
@@ -28,19 +29,21 @@ impl std::fmt::Debug for IceServer {
     }
 }
 
-/// Where a server's credentials come from.
+/// The credential scheme of a TURN server.
 #[derive(Clone)]
 pub enum Login {
-    /// The embedded server's, valid for this long.
+    /// Credentials for the embedded server, with their lifetime.
     Embedded(Duration),
-    /// A secret that the server knows, and how long credentials are valid (draft-uberti-behave-turn-rest §2.2).
+    /// A shared secret and the lifetime of the derived credentials (draft-uberti-behave-turn-rest
+    /// §2.2).
     SharedSecret(String, Duration),
     /// One user name and password for all clients.
     Fixed(String, String),
 }
 
 impl IceServer {
-    /// The server as one participant is told it; `None` if it needs an API key and there is none.
+    /// Returns the server's URLs with credentials for one participant. Returns `None` if a required
+    /// API key is missing.
     #[must_use]
     pub fn offer(
         &self,
@@ -72,18 +75,18 @@ impl IceServer {
     }
 }
 
-/// A user of the embedded server.
+/// A user of the embedded TURN server.
 pub struct TurnUser {
-    /// The participant that was given the name.
+    /// The participant that the username was issued to.
     pub sid: ParticipantSid,
-    /// The end of its right to allocate.
+    /// The time after which the user cannot create allocations.
     pub expires_at: UnixMillis,
-    /// Its password.
+    /// The password derived from the username and the API secret.
     pub password: String,
 }
 
 impl TurnUser {
-    /// Reads a user name; `None` if it is malformed or names an unknown API key.
+    /// Parses a TURN username. Returns `None` if it is malformed or has an unknown API key.
     #[must_use]
     pub fn named(name: &str, keys: &Keys) -> Option<Self> {
         let text = String::from_utf8(decode(name)?).ok()?;
@@ -99,8 +102,9 @@ impl TurnUser {
     }
 }
 
-/// LiveKit's base62 is no conversion of a number. It takes six bits at a time from the end, and only five
-/// where those five are 30 or 31. So the values 62 and 63 never occur.
+/// Returns the bit width of a digit in LiveKit's base62, which is a variable-length code. A digit
+/// has five bits if those equal 30 or 31, and otherwise six. The values 62 and 63 therefore never
+/// occur.
 const fn width(digit: u32) -> u32 {
     if digit & 30 == 30 { 5 } else { 6 }
 }
@@ -121,7 +125,7 @@ fn encode(bytes: &[u8]) -> String {
         let width = width(bits);
         text.push(ALPHABET[(bits % (1 << width)) as usize].into());
         bits >>= width;
-        // A single zero bit at the very end gets no digit.
+        // A single remaining zero bit produces no digit.
         count = if count <= 6 && bits == 0 {
             0
         } else {
@@ -130,7 +134,7 @@ fn encode(bytes: &[u8]) -> String {
     }
 }
 
-/// For texts: zero bytes at the start may be lost.
+/// Decodes LiveKit's base62. Leading zero bytes may be lost, so use it only for text.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let (mut bytes, mut bits, mut count) = (Vec::new(), 0_u32, 0);
     for letter in text.bytes() {
@@ -157,14 +161,15 @@ mod tests {
             urls: Vec::new(),
             login,
         };
-        let told = server.offer(&keys, &"PA_one".into(), UnixMillis(1_800_000_000_000));
-        told.map(|told| [told.username, told.credential])
+        let offered = server.offer(&keys, &"PA_one".into(), UnixMillis(1_800_000_000_000));
+        offered
+            .map(|offered| [offered.username, offered.credential])
             .expect("there is a key")
     }
 
-    /// The values are those of LiveKit's base62 package and of Go's HMAC.
+    /// The expected values come from LiveKit's base62 package and Go's HMAC.
     #[test]
-    fn credentials_are_livekits() {
+    fn turn_credentials_match_livekit() {
         let ttl = Duration::from_secs(300);
         assert_eq!(
             login(Login::Embedded(ttl)),
@@ -188,7 +193,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_text_is_decoded_as_it_was(text in "\\PC{0,60}") {
+        fn base62_round_trips_any_text(text in "\\PC{0,60}") {
             proptest::prop_assert_eq!(decode(&encode(text.as_bytes())), Some(text.into_bytes()));
         }
     }

@@ -1,14 +1,14 @@
-//! Where sids and request ids come from: a generator seeded by the shell.
+//! A seeded generator of sids and request ids.
 //!
-//! Each session owns one. The numbers name things and are not secrets: whoever resumes a session
-//! shows a token as well. The generator is xoshiro256++ (Blackman and Vigna, 2018).
+//! Each session owns one. The ids are not secret, because resuming a session also requires a token.
+//! The algorithm is xoshiro256++ (Blackman and Vigna, 2018).
 
 use std::fmt;
 
 use flotilla_model::id::{ParticipantSid, RequestId, RoomSid, TrackSid};
 use flotilla_model::track::{Kind, Source};
 
-/// Draws ids. The same seed draws the same ids.
+/// A deterministic id generator: equal seeds produce equal ids.
 #[derive(Clone)]
 pub struct IdSource {
     state: [u64; 4],
@@ -20,13 +20,13 @@ impl fmt::Debug for IdSource {
     }
 }
 
-/// Letters of sids: no vowels that spell, none that look alike.
+/// The characters of sids. It omits easily confused ones, such as 0 and O.
 const ALPHABET: &[u8; 32] = b"23456789ABCDEFGHJKLMNPRSTUVWXYZa";
-/// Letters per sid: 60 bits, so that a cluster never draws one twice.
+/// Characters per sid. Their 60 random bits make collisions negligible.
 const SID_LETTERS: usize = 12;
 
 impl IdSource {
-    /// A generator from 32 bytes of the shell's randomness.
+    /// Creates a generator from a random seed.
     #[must_use]
     pub fn new(seed: [u8; 32]) -> Self {
         let mut state = [0u64; 4];
@@ -36,7 +36,7 @@ impl IdSource {
                 .fold(0, |word, byte| (word << 8) | u64::from(*byte));
         }
         if state == [0; 4] {
-            // The one state that the generator never leaves.
+            // The all-zero state would produce only zeros.
             state = [0x9e37_79b9_7f4a_7c15, 1, 2, 3];
         }
         let mut source = Self { state };
@@ -46,7 +46,7 @@ impl IdSource {
         source
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         let [a, b, c, d] = self.state;
         let result = a.wrapping_add(d).rotate_left(23).wrapping_add(a);
@@ -58,22 +58,22 @@ impl IdSource {
         result
     }
 
-    /// A request id.
+    /// Generates a request id.
     pub fn request(&mut self) -> RequestId {
         RequestId((u128::from(self.next_u64()) << 64) | u128::from(self.next_u64()))
     }
 
-    /// `RM_…`
+    /// Generates a room sid, `RM_…`.
     pub fn room(&mut self) -> RoomSid {
         RoomSid(self.sid("RM_"))
     }
 
-    /// `PA_…`
+    /// Generates a participant sid, `PA_…`.
     pub fn participant(&mut self) -> ParticipantSid {
         ParticipantSid(self.sid("PA_"))
     }
 
-    /// `TR_…` with letters for kind and source, as LiveKit has them.
+    /// Generates a track sid, `TR_…`, with LiveKit's letters for kind and source.
     pub fn track(&mut self, kind: Kind, source: Source) -> TrackSid {
         let kind = match kind {
             Kind::Audio => 'A',
@@ -89,7 +89,7 @@ impl IdSource {
         TrackSid(self.sid(&format!("TR_{kind}{source}")))
     }
 
-    /// Any other id, such as `DTR_…`.
+    /// Generates a sid with the given prefix, such as `DTR_`.
     pub fn sid(&mut self, prefix: &str) -> String {
         let mut sid = String::with_capacity(prefix.len() + SID_LETTERS);
         sid.push_str(prefix);
@@ -108,7 +108,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn equal_seeds_draw_equal_ids_and_others_do_not() {
+    fn ids_are_determined_by_the_seed() {
         let draw = |seed| {
             let mut source = IdSource::new(seed);
             (source.request(), source.participant(), source.room())
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_are_livekits() {
+    fn sid_prefixes_match_livekit() {
         let mut source = IdSource::new([7; 32]);
         assert!(source.room().as_str().starts_with("RM_"));
         let track = source.track(Kind::Video, Source::ScreenShare);

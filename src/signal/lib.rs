@@ -1,4 +1,4 @@
-//! What a client is saying and what we answer: LiveKit's signal protocol as sans-IO sessions.
+//! A sans-IO implementation of LiveKit's signal protocol and server API.
 //!
 //! ```text
 //! upgrade request ─ connect ─ token ─┐                       ┌─ Reply ─ wire ─ client
@@ -7,8 +7,8 @@
 //! Twirp request ─ api ─ command or query
 //! ```
 //!
-//! `flotilla-node` feeds requests, room events and media events to [`session::Session`] and carries
-//! out what it gets back. Nothing here knows a socket, a task, the clock or ambient randomness.
+//! `flotilla-node` feeds requests, room events and media events to [`session::Session`], and
+//! executes its outputs. This crate uses no sockets, tasks, clock or ambient randomness.
 
 pub mod agent;
 pub mod api;

@@ -1,6 +1,7 @@
-//! What a session tells the media engine and hears from it.
+//! The commands and events between a session and the media engine.
 //!
-//! `signal` does not know the engine's crate; `flotilla-node` translates one to one.
+//! This crate does not depend on `flotilla-media`, so `flotilla-node` translates these types one to
+//! one.
 
 use std::collections::BTreeMap;
 
@@ -9,238 +10,241 @@ use flotilla_model::id::{Epoch, TrackSid};
 pub use flotilla_model::media::{Channel, Quirks, Settings};
 use flotilla_model::track::{Quality, Track, TrackCodec};
 
-/// Which of the client's peer connections.
+/// Identifies one of a client's peer connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Target {
-    /// The one it publishes on; in v1 the only one.
+    /// The publisher connection, which is the only one in signal protocol v1.
     Publisher,
-    /// The one it receives on (v0).
+    /// The subscriber connection of signal protocol v0.
     Subscriber,
 }
 
-/// What a client says of the connections it had at its session's former home. It keeps them while
-/// another node takes the session over.
+/// The connection state that a client reports when it resumes on a new home node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Restore {
-    /// Last offer and answer on the connection that it receives on.
+    /// The last SDP offer and answer of the connection on which the client receives.
     pub descriptions: Option<(String, String)>,
-    /// Its open data channels: connection, channel, SCTP stream id.
+    /// The client's open data channels, as connection, channel and SCTP stream id.
     pub channels: Vec<(Target, Channel, u16)>,
-    /// Number of its reliable messages up to which every node of the room has them.
+    /// The sequence number up to which all nodes of the room have the client's reliable messages.
     pub sequence: u32,
 }
 
-/// Orders to the engine; see `flotilla_media::command` for their meaning.
+/// A command for the media engine. `flotilla_media::command` has the details.
 #[derive(Clone, Debug)]
 pub enum Command {
-    /// Create the session's peers. In v0 the subscriber connection offers at once.
+    /// Creates the session's peer connections. In v0, the subscriber connection sends its offer
+    /// immediately.
     CreatePeers {
-        /// One connection (v1) instead of two.
+        /// Whether the client uses one connection (v1) instead of two.
         single: bool,
-        /// Data channels by fixed id.
+        /// Whether data channels are pre-negotiated with fixed stream ids.
         negotiated_channels: bool,
-        /// What to heed with codecs.
+        /// Codec workarounds for this client.
         quirks: Quirks,
-        /// The client has its side of them already, from the session's former home. In v0 the
-        /// subscriber connection then waits for [`Command::RestartIce`] with its offer.
+        /// Set if the client keeps its connections from the previous home. In v0, the subscriber
+        /// offer then waits for [`Command::RestartIce`].
         restore: Option<Box<Restore>>,
     },
-    /// Client's offer.
+    /// Applies the client's SDP offer.
     Offer {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
-        /// Its number.
+        /// The offer's id.
         id: u32,
-        /// SDP.
+        /// The session description.
         sdp: String,
     },
-    /// Client's answer.
+    /// Applies the client's SDP answer.
     Answer {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
-        /// Number of the offer answered.
+        /// The id of the corresponding offer.
         id: u32,
-        /// SDP.
+        /// The session description.
         sdp: String,
     },
-    /// v0: offer again on the subscriber connection with new ICE credentials.
+    /// Sends a subscriber offer with new ICE credentials (v0 only).
     RestartIce,
-    /// One connection: the client says only after [`Command::CreatePeers`] which data channels it has.
+    /// Restores the data channels of a single-connection client, which reports them only after
+    /// [`Command::CreatePeers`].
     RestoreChannels {
-        /// As [`Restore::channels`].
+        /// The client's open data channels, see [`Restore::channels`].
         channels: Vec<(Target, Channel, u16)>,
-        /// As [`Restore::sequence`].
+        /// The last sequence number that all nodes have, see [`Restore::sequence`].
         sequence: u32,
     },
-    /// Another node may serve the client by now: nothing is sent to it, and no data message of it is taken.
+    /// Fences the connection while another node may be serving the client. The engine sends nothing
+    /// and accepts no data messages.
     SetQuiet {
-        /// As said; otherwise it is served again.
+        /// True to fence the connection, false to resume it.
         quiet: bool,
     },
-    /// Client's candidate.
+    /// Adds a remote ICE candidate.
     Candidate {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
-        /// Candidate line.
+        /// The SDP candidate line.
         candidate: String,
     },
-    /// Expect a track.
+    /// Prepares to receive a published track.
     Publish {
         /// The track.
         track: Box<Track>,
         /// Publisher's epoch.
         epoch: Epoch,
     },
-    /// A track ends.
+    /// Removes a published track.
     Unpublish {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
     },
-    /// A track is muted.
+    /// Mutes or unmutes a published track.
     SetMuted {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
-        /// State.
+        /// Whether the track is muted.
         muted: bool,
     },
-    /// Send a track to this client.
+    /// Starts forwarding a track to this client.
     Subscribe {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
-        /// msid stream id.
+        /// The stream id for the `msid` attribute.
         stream: String,
-        /// What is wanted.
+        /// The subscriber's track settings.
         settings: Settings,
     },
-    /// Stop sending.
+    /// Stops forwarding a track to this client.
     Unsubscribe {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
     },
-    /// Change what is wanted.
+    /// Updates the settings of a subscription.
     SetSettings {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
-        /// What is wanted.
+        /// The new settings.
         settings: Settings,
     },
-    /// Send a `DataPacket` to this client, on its subscriber connection in v0.
+    /// Sends a `DataPacket` to this client. In v0 it uses the subscriber connection.
     SendData {
-        /// Which channel.
+        /// The data channel.
         channel: Channel,
-        /// Bytes.
+        /// The encoded packet.
         payload: Bytes,
     },
 }
 
-/// Reports of the engine about this session's peers; see `flotilla_media::event`.
+/// An event from the media engine about this session's connections. `flotilla_media::event` has the
+/// details.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Answer for the client.
+    /// An SDP answer is ready for the client.
     Answer {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
-        /// Number of its offer.
+        /// The id of the corresponding offer.
         id: u32,
-        /// SDP.
+        /// The session description.
         sdp: String,
-        /// Section → track.
+        /// The track of each media section, by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
-    /// Offer for the client.
+    /// An SDP offer is ready for the client.
     Offer {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
-        /// Its number.
+        /// The offer's id.
         id: u32,
-        /// SDP.
+        /// The session description.
         sdp: String,
-        /// Section → track.
+        /// The track of each media section, by MID.
         mid_to_track: BTreeMap<String, TrackSid>,
     },
-    /// Client must offer again.
+    /// The client must send a new offer with more media sections.
     SectionsNeeded {
-        /// More audio sections.
+        /// Number of additional audio sections.
         audio: u32,
-        /// More video sections.
+        /// Number of additional video sections.
         video: u32,
     },
-    /// Client's description was unusable.
+    /// The engine rejected the client's session description.
     DescriptionRefused {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
-        /// Why.
+        /// The reason for the rejection.
         reason: String,
     },
-    /// Transport is up.
+    /// The transport has connected.
     Connected {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
     },
-    /// The client has closed its end, as it does when it leaves.
+    /// The client has closed the connection, usually because it is leaving.
     Closed {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
     },
     /// Transport failed.
     Failed {
-        /// Which connection.
+        /// The peer connection.
         target: Target,
-        /// Why.
+        /// The cause of the failure.
         reason: &'static str,
     },
-    /// The engine was restarted: nothing is left of the session's peers, and they are not to be made
-    /// again from what is kept of them.
+    /// The engine restarted and lost the session's connections. They must not be restored from
+    /// snapshots.
     Lost,
-    /// The engine was restarted. What is kept of the session's peers is enough to go on from.
+    /// The engine restarted, and the session's connections can be restored from snapshots.
     Restarted,
-    /// Encodings of a published track are known better.
+    /// The engine has learned more about the encodings of a published track.
     TrackDescribed {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
-        /// Encodings.
+        /// The updated encodings.
         codecs: Vec<TrackCodec>,
     },
-    /// First packet of a published track.
+    /// The first packet of a published track has arrived.
     TrackStarted {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
     },
     /// The client no longer sends a published track: its section went inactive in a later offer.
     TrackEnded {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
     },
     /// First packet of a subscription was sent.
     SubscriptionStarted {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
     },
-    /// A subscription is not served: the client does not take the track's codec.
+    /// A subscription cannot start, because the client does not support the track's codec.
     CodecUnsupported {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
     },
     /// Data channel is open.
     ChannelOpen {
-        /// On which connection. The client receives on its subscriber connection in v0, on the only
-        /// one in v1; the session waits for that one.
+        /// The channel's peer connection. The session waits for the connection on which the client
+        /// receives.
         target: Target,
-        /// Which.
+        /// The data channel.
         channel: Channel,
     },
     /// A `DataPacket` from the client.
     Data {
-        /// Which channel.
+        /// The data channel.
         channel: Channel,
-        /// Bytes.
+        /// The encoded packet.
         payload: Bytes,
     },
-    /// Best quality anybody wants of a published video track.
+    /// The highest quality that any subscriber requests of a published video track has changed.
     QualityWanted {
-        /// Which.
+        /// The track's sid.
         track: TrackSid,
-        /// Best.
+        /// The highest requested quality.
         quality: Quality,
     },
 }

@@ -1,13 +1,13 @@
-//! Clients whose descriptions promise more than they do well, as LiveKit has found them.
+//! Workarounds for clients that advertise codecs which they do not handle well, following LiveKit.
 //!
-//! Sessions ask once, when they learn what their client is; the engine and the list of codecs that a
-//! client may publish with follow the answer.
+//! A session determines its client's quirks once. They configure the media engine and restrict the
+//! codecs that the client may publish.
 
 use flotilla_model::media::Quirks;
 use flotilla_model::participant::Client;
 use livekit_protocol::client_info::{Capability, Sdk};
 
-/// Phones whose H.264 others cannot decode.
+/// Device models on which H.264 publishing is disabled for compatibility.
 const NO_H264: [&str; 1] = ["xiaomi 2201117ti"];
 
 /// Whether a client is built on LiveKit's Rust SDK.
@@ -16,7 +16,8 @@ pub(crate) fn has_rust_core(client: &Client) -> bool {
     sdks.iter().any(|sdk| client.sdk == *sdk as i32)
 }
 
-/// What to heed with a client. `device`: its model; empty if it is not known, as after a takeover.
+/// Returns the workarounds for a client. `device` is its model, or empty if unknown, for example
+/// after a takeover.
 #[must_use]
 pub fn quirks(client: &Client, device: &str) -> Quirks {
     let browser = client.browser.to_ascii_lowercase();
@@ -27,7 +28,7 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
     Quirks {
         no_red: is_firefox || browser.contains("safari"),
         no_h264: is_android && has_weak_h264 || is_firefox && (is_android || os == "linux"),
-        // The WebRTC library of that SDK keeps one list of codecs for a whole connection.
+        // The Go SDK's WebRTC library keeps one codec list per connection.
         forgets_codecs: client.sdk == Sdk::Go as i32,
         no_packet_trailer: !client
             .capabilities
@@ -40,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_known_by_what_they_say_of_themselves() {
+    fn quirks_depend_on_sdk_os_browser_and_device() {
         let quirks = |sdk: Sdk, os: &str, browser: &str, device: &str| {
             let client = Client {
                 sdk: sdk as i32,

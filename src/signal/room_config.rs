@@ -1,4 +1,5 @@
-//! What a room is made with: a request or a token's `roomConfig`, over a named configuration, over the defaults.
+//! The settings for a new room. A request or a token's `roomConfig` overrides a named preset, which
+//! overrides the defaults.
 //!
 //! `session::join` and `api` turn a [`RoomTemplate`] into a command.
 
@@ -16,17 +17,17 @@ use crate::convert;
 use crate::id_source::IdSource;
 use crate::token::{Claims, RoomConfigClaim};
 
-/// No entry of `room.room_configurations` has this name.
+/// The error for a preset name that is not in `room.room_configurations`.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("unknown room configuration {0:?}")]
 pub struct UnknownPreset(String);
 
-/// What was asked for, without the defaults.
+/// The requested settings of a room, before defaults are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RoomTemplate {
-    /// Zero: not given.
+    /// The room options. A zero value means unset.
     pub options: RoomOptions,
-    /// Empty: not given.
+    /// The room metadata. Empty means unset.
     pub metadata: String,
     /// Agents and webhooks.
     pub setup: RoomSetup,
@@ -53,50 +54,56 @@ impl From<proto::CreateRoomRequest> for RoomTemplate {
 
 impl From<&RoomConfigClaim> for RoomTemplate {
     fn from(claim: &RoomConfigClaim) -> Self {
-        let mut template = Self::from(convert::create_room_request(Some(claim.known())));
+        let mut template = Self::from(convert::create_room_request(Some(claim.parsed())));
         template.setup.webhooks.clone_from(&claim.webhooks);
         template
     }
 }
 
 impl RoomTemplate {
-    /// What a token asks for.
+    /// Returns the room settings that a token requests.
     ///
     /// # Errors
-    /// Its `roomPreset` is not configured.
+    ///
+    /// Fails if the token's `roomPreset` is not configured.
     pub fn of_token(claims: &Claims, config: &SessionConfig) -> Result<Self, UnknownPreset> {
         claims
             .room_config
             .as_ref()
             .map(Self::from)
             .unwrap_or_default()
-            .over(&claims.room_preset, config)
+            .with_preset(&claims.room_preset, config)
     }
 
-    /// Takes what is not given from a named configuration, if `preset` is not empty.
+    /// Fills unset values from the named preset. An empty name changes nothing.
     ///
     /// # Errors
-    /// No configuration has that name.
-    pub fn over(mut self, preset: &str, config: &SessionConfig) -> Result<Self, UnknownPreset> {
+    ///
+    /// Fails if the preset is not configured.
+    pub fn with_preset(
+        mut self,
+        preset: &str,
+        config: &SessionConfig,
+    ) -> Result<Self, UnknownPreset> {
         if preset.is_empty() {
             return Ok(self);
         }
-        let below = config
+        let base = config
             .room_presets
             .get(preset)
             .ok_or_else(|| UnknownPreset(preset.to_owned()))?;
-        self.options = self.options.or(&below.options);
+        self.options = self.options.or(&base.options);
         if self.metadata.is_empty() {
-            self.metadata.clone_from(&below.metadata);
+            self.metadata.clone_from(&base.metadata);
         }
         if self.setup.agents.is_empty() {
-            self.setup.agents.clone_from(&below.setup.agents);
+            self.setup.agents.clone_from(&base.setup.agents);
         }
-        self.setup.webhooks.extend(below.setup.webhooks.clone());
+        self.setup.webhooks.extend(base.setup.webhooks.clone());
         Ok(self)
     }
 
-    /// The room, if it has to be created.
+    /// Applies the defaults, and returns the parameters for creating the room.
     pub fn room(&self, name: RoomName, config: &SessionConfig, ids: &mut IdSource) -> CreateRoom {
         CreateRoom {
             name,
@@ -107,12 +114,12 @@ impl RoomTemplate {
     }
 }
 
-pub(crate) fn agent_request(asked: proto::RoomAgentDispatch) -> Arc<AgentRequest> {
+pub(crate) fn agent_request(dispatch: proto::RoomAgentDispatch) -> Arc<AgentRequest> {
     Arc::new(AgentRequest {
-        never_restarts: asked.restart_policy() == proto::JobRestartPolicy::JrpNever,
-        agent_name: asked.agent_name,
-        deployment: asked.deployment,
-        metadata: asked.metadata,
-        attributes: asked.attributes.into_iter().collect(),
+        never_restarts: dispatch.restart_policy() == proto::JobRestartPolicy::JrpNever,
+        agent_name: dispatch.agent_name,
+        deployment: dispatch.deployment,
+        metadata: dispatch.metadata,
+        attributes: dispatch.attributes.into_iter().collect(),
     })
 }

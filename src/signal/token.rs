@@ -1,8 +1,7 @@
-//! Access tokens: HS256 JWTs and the grants they carry.
+//! Access tokens: HS256 JWTs (RFC 7519, RFC 7515) with LiveKit's grants.
 //!
-//! `connect` and the Twirp handler hand in the token text; sessions and the room service ask the
-//! [`Claims`] that come out. The time is an argument, so the JWT library is used for its signature
-//! only (RFC 7519, RFC 7515); grants are LiveKit's.
+//! `connect` and the Twirp handler verify tokens. Sessions and the server API then check the
+//! resulting [`Claims`]. The caller supplies the time, so the JWT library handles only signatures.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,10 +21,10 @@ pub use grants::{
     AgentGrant, InferenceGrant, ObservabilityGrant, RoomConfigClaim, SipGrant, VideoGrant,
 };
 
-/// Clocks of issuer and server may differ by this much, in seconds.
+/// Tolerated clock skew between the token's issuer and this server, in seconds.
 pub const LEEWAY_SECS: u64 = 60;
 
-/// Longest token that is looked at.
+/// Maximum token length, in bytes.
 const TOKEN_BYTES_MAX: usize = 1 << 20;
 
 /// API keys with their secrets. `Debug` shows the keys only.
@@ -33,27 +32,28 @@ const TOKEN_BYTES_MAX: usize = 1 << 20;
 pub struct Keys(Vec<(String, String)>);
 
 impl Keys {
-    /// Keys in order; the first one signs what the server issues.
+    /// Creates the set from key and secret pairs. The first pair signs tokens that the server
+    /// issues.
     #[must_use]
     pub fn new(pairs: Vec<(String, String)>) -> Self {
         Self(pairs)
     }
 
-    /// The secret of a key.
+    /// Returns the secret of an API key.
     #[must_use]
     pub fn secret(&self, key: &str) -> Option<&str> {
         let (_, secret) = self.0.iter().find(|(known, _)| known == key)?;
         Some(secret)
     }
 
-    /// Key and secret that sign what the server issues.
+    /// Returns the key and secret that sign tokens issued by the server.
     #[must_use]
     pub fn first(&self) -> Option<(&str, &str)> {
         let (key, secret) = self.0.first()?;
         Some((key, secret))
     }
 
-    /// Whether there is none.
+    /// Returns whether no API key is configured.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -68,19 +68,19 @@ impl fmt::Debug for Keys {
     }
 }
 
-/// Why a token is refused. The text goes to the client.
+/// The reason why a token is rejected. Clients see the error message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum TokenError {
-    /// No token at all.
+    /// The request has no token.
     #[error("no access token")]
     Missing,
-    /// Not three base64url parts of JSON.
+    /// The token is not a well-formed JWT.
     #[error("access token is malformed")]
     Malformed,
-    /// Signed by another algorithm than HS256.
+    /// The signature algorithm is not HS256.
     #[error("access token must be signed with HS256")]
     Algorithm,
-    /// `iss` names no key of ours.
+    /// `iss` is not a configured API key.
     #[error("access token was issued with an unknown API key")]
     UnknownKey,
     /// Signature does not match.
@@ -89,94 +89,94 @@ pub enum TokenError {
     /// `exp` is missing.
     #[error("access token has no expiry")]
     NoExpiry,
-    /// `exp` is over.
+    /// `exp` is in the past.
     #[error("access token has expired")]
     Expired,
-    /// `nbf` is to come.
+    /// `nbf` is in the future.
     #[error("access token is not valid yet")]
     NotYetValid,
-    /// No `video` grant, or not the one needed.
+    /// The token lacks the `roomJoin` grant.
     #[error("access token does not permit to join a room")]
     NoJoin,
-    /// Joins are granted for no room.
+    /// The `video` grant has no room.
     #[error("access token names no room")]
     NoRoom,
-    /// Asked for another room than the token's.
+    /// The requested room differs from the token's room.
     #[error("access token is for another room")]
     OtherRoom,
-    /// Joins are granted to nobody.
+    /// The token has no identity.
     #[error("access token has no identity")]
     NoIdentity,
-    /// The library could not sign.
+    /// The token could not be encoded or signed.
     #[error("access token could not be signed")]
     Signing,
 }
 
-/// What a token says. JSON names are LiveKit's.
+/// The claims of an access token, with LiveKit's JSON names.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Claims {
-    /// API key.
+    /// The API key that signed the token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub iss: String,
-    /// Identity.
+    /// The participant's identity.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sub: String,
-    /// Older place of the identity.
+    /// The identity in legacy tokens.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub jti: String,
-    /// Not valid before, seconds.
+    /// The start of the validity period, in Unix seconds.
     #[serde(
         skip_serializing_if = "Option::is_none",
         deserialize_with = "grants::seconds"
     )]
     pub nbf: Option<u64>,
-    /// Issued at, seconds.
+    /// The issue time, in Unix seconds.
     #[serde(
         skip_serializing_if = "Option::is_none",
         deserialize_with = "grants::seconds"
     )]
     pub iat: Option<u64>,
-    /// Not valid from, seconds.
+    /// The expiry time, in Unix seconds.
     #[serde(
         skip_serializing_if = "Option::is_none",
         deserialize_with = "grants::seconds"
     )]
     pub exp: Option<u64>,
-    /// Identity, where `sub` is not used.
+    /// The identity in tokens without `sub`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub identity: String,
     /// Display name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Kind: `standard`, `agent`, …
+    /// The participant kind, such as `standard` or `agent`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// Details of it.
+    /// Refinements of the participant kind, such as `cloud_agent`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub kind_details: Vec<String>,
-    /// Rooms and media.
+    /// Room and media permissions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub video: Option<VideoGrant>,
-    /// SIP.
+    /// SIP permissions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sip: Option<SipGrant>,
-    /// Agents.
+    /// Agent management permissions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentGrant>,
-    /// Inference.
+    /// Inference permissions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inference: Option<InferenceGrant>,
-    /// Observability.
+    /// Observability permissions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observability: Option<ObservabilityGrant>,
     /// Options for the room, if the join creates it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub room_config: Option<RoomConfigClaim>,
-    /// Name of preset options.
+    /// The name of a room configuration preset.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub room_preset: String,
-    /// Hash of a webhook's body.
+    /// The base64 SHA-256 hash of the body, in webhook tokens.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sha256: String,
     /// Participant's metadata.
@@ -185,13 +185,14 @@ pub struct Claims {
     /// Participant's attributes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub attributes: BTreeMap<String, String>,
-    /// Only in tokens that a node has refreshed: the number of clients that had the holder's sid before.
+    /// The number of earlier clients with the holder's sid. Only tokens refreshed by a node have
+    /// this claim.
     #[serde(rename = "flotillaRejoins", skip_serializing_if = "Option::is_none")]
     pub rejoins: Option<u8>,
 }
 
 impl Claims {
-    /// Claims that say nothing but their times.
+    /// Creates empty claims that are valid from `now` for `seconds`.
     #[must_use]
     pub fn valid_for(now: UnixMillis, seconds: u64) -> Self {
         let now = now.0 / 1000;
@@ -203,7 +204,7 @@ impl Claims {
         }
     }
 
-    /// The identity, from whichever claim holds it.
+    /// Returns the first non-empty claim of `sub`, `identity` and `jti`.
     #[must_use]
     pub fn identity(&self) -> &str {
         [&self.sub, &self.identity, &self.jti]
@@ -212,7 +213,7 @@ impl Claims {
             .map_or("", String::as_str)
     }
 
-    /// When it was issued: `nbf`, else `iat`, else the beginning of time.
+    /// Returns the issue time: `nbf`, else `iat`, else 0.
     #[must_use]
     pub fn issued_at(&self) -> UnixMillis {
         UnixMillis(
@@ -223,13 +224,13 @@ impl Claims {
         )
     }
 
-    /// When it ends.
+    /// Returns the expiry time.
     #[must_use]
     pub fn expires_at(&self) -> UnixMillis {
         UnixMillis(self.exp.unwrap_or_default().saturating_mul(1000))
     }
 
-    /// `livekit.ParticipantInfo.Kind` number; unknown texts count as standard.
+    /// Returns the `livekit.ParticipantInfo.Kind` number. Unknown kinds map to standard.
     #[must_use]
     pub fn kind_number(&self) -> i32 {
         grants::KINDS
@@ -238,7 +239,7 @@ impl Claims {
             .map_or(0, |(_, number)| *number)
     }
 
-    /// `livekit.ParticipantInfo.KindDetail` numbers; unknown texts are left out.
+    /// Returns the `livekit.ParticipantInfo.KindDetail` numbers, omitting unknown names.
     #[must_use]
     pub fn kind_detail_numbers(&self) -> Vec<i32> {
         self.kind_details
@@ -247,7 +248,7 @@ impl Claims {
             .collect()
     }
 
-    /// What a participant with this token may do.
+    /// Returns the participant permission that the token grants.
     #[must_use]
     pub fn permission(&self) -> Permission {
         let absent = VideoGrant::default();
@@ -270,7 +271,7 @@ impl Claims {
         }
     }
 
-    /// Writes a changed permission back, for a refreshed token.
+    /// Stores `permission` in the `video` grant, for a refreshed token.
     pub fn set_permission(&mut self, permission: &Permission) {
         let video = self.video.get_or_insert_default();
         video.can_subscribe = Some(permission.can_subscribe);
@@ -288,10 +289,11 @@ impl Claims {
         video.can_subscribe_metrics = Some(permission.can_subscribe_metrics);
     }
 
-    /// The room that the token lets its holder join. `requested` is the room of the query, if any.
+    /// Returns the room that the token may join. `requested` is the room in the query, if any.
     ///
     /// # Errors
-    /// Where the token does not permit to join, names no room or another one, or has no identity.
+    ///
+    /// Fails if the token lacks the join grant, a room or an identity, or is for another room.
     pub fn joinable_room<'a>(&'a self, requested: Option<&str>) -> Result<&'a str, TokenError> {
         let video = self.video.as_ref().ok_or(TokenError::NoJoin)?;
         if !video.room_join {
@@ -309,7 +311,7 @@ impl Claims {
         Ok(&video.room)
     }
 
-    /// Whether the holder administers this room.
+    /// Returns whether the token has the `roomAdmin` grant for `room`.
     #[must_use]
     pub fn administers(&self, room: &str) -> bool {
         self.video
@@ -323,10 +325,11 @@ struct Header {
     alg: String,
 }
 
-/// Checks signature and times and returns what the token says.
+/// Verifies a token's signature and validity period, and returns its claims.
 ///
 /// # Errors
-/// A [`TokenError`] whose text tells the client what is wrong.
+///
+/// Returns a [`TokenError`] whose message is safe to send to the client.
 pub fn verify(token: &str, keys: &Keys, now: UnixMillis) -> Result<Claims, TokenError> {
     let token = token.trim();
     if token.is_empty() {
@@ -361,7 +364,7 @@ fn parse_part<T: for<'de> Deserialize<'de>>(part: &str) -> Result<T, TokenError>
     serde_json::from_slice(&bytes).map_err(|_| TokenError::Malformed)
 }
 
-/// `null` stands for absent, as some SDKs write it for every claim that is not set.
+/// Removes `null` values recursively. Some SDKs write `null` for every unset claim.
 fn drop_nulls(value: &mut Value) {
     if let Value::Object(object) = value {
         object.retain(|_, value| !value.is_null());
@@ -384,10 +387,11 @@ fn check_times(claims: &Claims, now: UnixMillis) -> Result<(), TokenError> {
     Ok(())
 }
 
-/// Signs claims with a key; `iss` becomes the key.
+/// Signs `claims` and sets `iss` to `key`.
 ///
 /// # Errors
-/// [`TokenError::Signing`] if the library refuses.
+///
+/// Returns [`TokenError::Signing`] if encoding or signing fails.
 pub fn create(mut claims: Claims, key: &str, secret: &str) -> Result<String, TokenError> {
     key.clone_into(&mut claims.iss);
     let payload = serde_json::to_vec(&claims).map_err(|_| TokenError::Signing)?;

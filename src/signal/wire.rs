@@ -1,7 +1,7 @@
-//! Signal messages on the WebSocket: protobuf in binary frames, protojson in text frames.
+//! Signal messages on the WebSocket: protobuf in binary frames, and ProtoJSON in text frames.
 //!
-//! The shell hands in each frame and sends what comes back. One [`Codec`] per connection remembers
-//! the frame type the client used last, because answers go out in the same.
+//! The node keeps one [`Codec`] per connection. Responses use the frame type of the client's latest
+//! request.
 
 use bytes::Bytes;
 use flotilla_model::id::UnixMillis;
@@ -12,13 +12,13 @@ use thiserror::Error;
 /// A WebSocket data frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Frame {
-    /// Protobuf.
+    /// A protobuf message.
     Binary(Bytes),
-    /// Protojson.
+    /// A ProtoJSON message.
     Text(String),
 }
 
-/// The answer to a ping of either kind; `None` for any other request.
+/// Returns the pong for a `Ping` or `PingReq`, or `None` for any other request.
 #[must_use]
 pub fn pong_for(request: &SignalRequest, now: UnixMillis) -> Option<signal_response::Message> {
     let timestamp = crate::convert::millis(now);
@@ -32,18 +32,18 @@ pub fn pong_for(request: &SignalRequest, now: UnixMillis) -> Option<signal_respo
     }
 }
 
-/// Why a frame is refused; the connection closes.
+/// An invalid signal frame. The node closes the connection.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum WireError {
-    /// Longer than the limit.
+    /// The frame exceeds the size limit.
     #[error("signal message of {bytes} bytes is longer than {limit}")]
     TooLarge {
-        /// Its length.
+        /// The frame's size, in bytes.
         bytes: usize,
-        /// The limit.
+        /// The limit, in bytes.
         limit: usize,
     },
-    /// Not a `SignalRequest`.
+    /// The frame is not a valid `SignalRequest`.
     #[error("signal message is malformed: {0}")]
     Malformed(String),
 }
@@ -58,7 +58,7 @@ impl WireError {
         }
     }
 
-    /// Name for a counter.
+    /// Returns the metric label for this error.
     #[must_use]
     pub fn label(&self) -> &'static str {
         match self {
@@ -68,7 +68,7 @@ impl WireError {
     }
 }
 
-/// Translates frames of one connection.
+/// Encodes and decodes the signal frames of one connection.
 #[derive(Clone, Debug)]
 pub struct Codec {
     text: bool,
@@ -76,8 +76,8 @@ pub struct Codec {
 }
 
 impl Codec {
-    /// A codec that refuses frames longer than `bytes_max`; it answers in binary until the client
-    /// sends text.
+    /// Creates a codec that rejects frames longer than `bytes_max`. It encodes binary frames until
+    /// the client sends text.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_follow_the_clients_frame_type() {
+    fn responses_use_the_clients_last_frame_type() {
         let mut codec = Codec::new(1024);
         let request = codec.decode_binary(&ping(5).encode_to_vec()).expect("ping");
         assert_eq!(request, ping(5));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_ignored_in_both_forms() {
+    fn unknown_fields_are_ignored_in_protobuf_and_json() {
         let mut codec = Codec::new(1024);
         let mut bytes = ping(5).encode_to_vec();
         bytes.extend([0xfa, 0x7f, 0x01, 0x00]);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_their_close_codes() {
+    fn decode_errors_map_to_websocket_close_codes() {
         let mut codec = Codec::new(8);
         let long = codec.decode_binary(&[0; 9]).expect_err("too long");
         assert_eq!(long.close_code(), 1009);
@@ -189,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..512)) {
+        fn decoding_arbitrary_frames_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..512)) {
             let mut codec = Codec::new(400);
             let _ = codec.decode_binary(&bytes);
             let _ = codec.decode_text(&bytes);

@@ -197,7 +197,7 @@ impl WorkerTask {
                 Some(reply) = self.reports.join_next() => if let Some(reply) = reply?? {
                     self.send(*reply).await?;
                 },
-                () = group.wait_for(|state| session.has_news(state) || !state.agents.workers.contains_key(&session.id)) => {}
+                () = group.wait_for(|state| session.has_job_changes(state) || !state.agents.workers.contains_key(&session.id)) => {}
                 Some(load) = async { let load = load?; sleep_until(load_at).await; Some(load) } => {
                     // The next turn tries again.
                     let _ = group.propose(new_request(), load.into()).await;

@@ -152,7 +152,7 @@ async fn answer(
             let body = answer.finish(result.as_ref())?;
             let shown = timeout(
                 ARRIVAL_MAX,
-                shared.group.wait_for(|state| answer.is_shown_by(state)),
+                shared.group.wait_for(|state| answer.is_visible_in(state)),
             )
             .await;
             shown.map_err(|_| {

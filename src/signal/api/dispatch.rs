@@ -1,4 +1,5 @@
-//! LiveKit's `AgentDispatchService`: asks for an agent in a room, lists such requests, and ends one.
+//! LiveKit's `AgentDispatchService`, which creates, lists and deletes the agent dispatches of a
+//! room.
 
 use flotilla_model::State;
 use flotilla_model::agent::{AgentCommand, JobView};
@@ -7,53 +8,53 @@ use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, RoomName};
 use livekit_protocol as proto;
 
-use super::{ApiError, ApiRequest, Call, check};
+use super::{ApiError, ApiRequest, Call, check_size};
 use crate::agent::{job_in_room, nanos};
 use crate::id_source::IdSource;
 use crate::room_config::agent_request;
 
-/// The service's methods.
+/// The method names of `AgentDispatchService`.
 pub const METHODS: &[&str] = &["CreateDispatch", "DeleteDispatch", "ListDispatch"];
 
-/// A call of this service.
+/// A decoded `AgentDispatchService` request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DispatchCall {
     room: RoomName,
-    /// Empty: all.
+    /// The dispatch id. An empty id selects all dispatches of the room.
     id: DispatchId,
-    /// What to propose; `None` for a list.
+    /// The command to propose, or `None` for `ListDispatch`.
     pub command: Option<Command>,
 }
 
 pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
-    let asked: proto::CreateAgentDispatchRequest = request.read()?;
-    let room = request.require_admin(&asked.room)?;
-    request.check_metadata(&asked.metadata)?;
-    let bytes = asked
+    let body: proto::CreateAgentDispatchRequest = request.read()?;
+    let room = request.require_admin(&body.room)?;
+    request.check_metadata(&body.metadata)?;
+    let bytes = body
         .attributes
         .iter()
         .map(|(key, value)| key.len() + value.len())
         .sum();
-    check(
+    check_size(
         "attribute size",
         bytes,
         request.config.limits.attributes_bytes_max,
     )?;
-    // A repeated call finds the dispatch of its first attempt.
+    // Derive the id from the request id, so that a retry creates no second dispatch.
     let id = DispatchId(format!(
         "AD_{:016x}",
         digest(&request.request_id.unwrap_or_else(|| ids.request()))
     ));
     let command = AgentCommand::CreateDispatch {
         room: room.clone(),
-        create: Some(request.default_room(asked.room, ids)?).filter(|_| request.config.auto_create),
+        create: Some(request.default_room(body.room, ids)?).filter(|_| request.config.auto_create),
         id: id.clone(),
         request: agent_request(proto::RoomAgentDispatch {
-            agent_name: asked.agent_name,
-            metadata: asked.metadata,
-            restart_policy: asked.restart_policy,
-            deployment: asked.deployment,
-            attributes: asked.attributes,
+            agent_name: body.agent_name,
+            metadata: body.metadata,
+            restart_policy: body.restart_policy,
+            deployment: body.deployment,
+            attributes: body.attributes,
         }),
     };
     Ok(Call::Dispatch(DispatchCall {
@@ -64,29 +65,30 @@ pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Cal
 }
 
 pub(super) fn delete(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::DeleteAgentDispatchRequest = request.read()?;
+    let body: proto::DeleteAgentDispatchRequest = request.read()?;
     let (room, id) = (
-        request.require_admin(&asked.room)?,
-        DispatchId(asked.dispatch_id),
+        request.require_admin(&body.room)?,
+        DispatchId(body.dispatch_id),
     );
     let command = Some(AgentCommand::DeleteDispatch(room.clone(), id.clone()).into());
     Ok(Call::Dispatch(DispatchCall { room, id, command }))
 }
 
 pub(super) fn list(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::ListAgentDispatchRequest = request.read()?;
+    let body: proto::ListAgentDispatchRequest = request.read()?;
     Ok(Call::Dispatch(DispatchCall {
-        room: request.require_admin(&asked.room)?,
-        id: asked.dispatch_id.into(),
+        room: request.require_admin(&body.room)?,
+        id: body.dispatch_id.into(),
         command: None,
     }))
 }
 
 impl DispatchCall {
-    /// The response, from the states before and after the command.
+    /// Encodes the response from the states before and after the command.
     ///
     /// # Errors
-    /// `not_found` for a list of one dispatch that does not exist.
+    ///
+    /// Returns `not_found` if `ListDispatch` names an unknown dispatch.
     pub fn finish(
         &self,
         request: &ApiRequest<'_>,
@@ -132,20 +134,20 @@ impl DispatchCall {
                     request.config,
                 )
             });
-            let asked = &dispatch.request;
+            let body = &dispatch.request;
             proto::AgentDispatch {
                 id: dispatch_id.to_string(),
-                agent_name: asked.agent_name.clone(),
+                agent_name: body.agent_name.clone(),
                 room: room.name.to_string(),
-                metadata: asked.metadata.clone(),
+                metadata: body.metadata.clone(),
                 state: Some(proto::AgentDispatchState {
                     jobs: jobs.collect(),
                     created_at: nanos(dispatch.created_at),
                     deleted_at: 0,
                 }),
-                restart_policy: asked.never_restarts.into(),
-                deployment: asked.deployment.clone(),
-                attributes: asked.attributes.clone().into_iter().collect(),
+                restart_policy: body.never_restarts.into(),
+                deployment: body.deployment.clone(),
+                attributes: body.attributes.clone().into_iter().collect(),
             }
         });
         listed.collect()

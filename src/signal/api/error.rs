@@ -9,38 +9,38 @@ use thiserror::Error;
 use crate::session::CommitError;
 use crate::token::TokenError;
 
-/// Codes of the Twirp protocol, version 7, that we use.
+/// The error codes of Twirp version 7 that this server returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
     /// No such method.
     BadRoute,
-    /// Body cannot be read.
+    /// The request body cannot be decoded.
     Malformed,
-    /// Body says something impossible.
+    /// A request field has an invalid value.
     InvalidArgument,
-    /// Token is missing, bad or does not grant it. LiveKit uses this code for all three.
+    /// The token is missing, is invalid, or lacks a grant. LiveKit uses this code for all three.
     Unauthenticated,
     /// Room, participant or track does not exist.
     NotFound,
-    /// There is one already.
+    /// The participant or track already exists.
     AlreadyExists,
     /// A limit is reached.
     ResourceExhausted,
-    /// Not configured.
+    /// The configuration disables the operation.
     FailedPrecondition,
-    /// Changed by somebody else meanwhile.
+    /// The operation conflicts with a concurrent change.
     Aborted,
-    /// A participant did not answer in time.
+    /// A participant did not respond before the timeout.
     DeadlineExceeded,
-    /// No quorum, no leader: later perhaps.
+    /// The cluster has no quorum or leader. The caller may retry.
     Unavailable,
-    /// Our fault.
+    /// An unexpected server error, or a failed RPC to a participant.
     Internal,
 }
 
 impl Code {
-    /// HTTP status that Twirp gives it.
+    /// Returns the HTTP status that Twirp specifies for this code.
     #[must_use]
     pub fn status(self) -> u16 {
         match self {
@@ -57,21 +57,21 @@ impl Code {
     }
 }
 
-/// An error response.
+/// A Twirp error response.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize)]
 #[error("{msg}")]
 pub struct ApiError {
-    /// Its code.
+    /// The Twirp error code.
     pub code: Code,
-    /// What is wrong.
+    /// A human-readable error message.
     pub msg: String,
-    /// More about it, for programs.
+    /// Machine-readable details.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub meta: BTreeMap<&'static str, String>,
 }
 
 impl ApiError {
-    /// An error response.
+    /// Creates an error without metadata.
     #[must_use]
     pub fn new(code: Code, msg: impl Into<String>) -> Self {
         Self {
@@ -81,14 +81,14 @@ impl ApiError {
         }
     }
 
-    /// The error for a path without a handler: `request` is the HTTP method with the path.
+    /// Returns the error for an unknown route. `request` has the form `METHOD /path`.
     #[must_use]
     pub fn no_route(request: &str) -> Self {
         let path = request.split_once(' ').map_or(request, |(_, path)| path);
         Self::new(Code::BadRoute, format!("no handler for path {path:?}")).with_route(request)
     }
 
-    /// Names the request in a `bad_route`, as Twirp does.
+    /// Adds `twirp_invalid_route` to the metadata of a `bad_route` error.
     #[must_use]
     pub fn with_route(mut self, request: &str) -> Self {
         if self.code == Code::BadRoute {
@@ -97,25 +97,25 @@ impl ApiError {
         self
     }
 
-    /// The error for a refusal of the log.
+    /// Converts a state machine rejection into a Twirp error.
     #[must_use]
     pub fn rejected(rejection: &Rejection) -> Self {
         Self::new(code(rejection), rejection.to_string())
     }
 
-    /// The token does not grant it.
+    /// Returns the error for a token that lacks the required grant.
     #[must_use]
     pub fn not_permitted() -> Self {
         Self::new(Code::Unauthenticated, "permissions denied")
     }
 
-    /// HTTP status.
+    /// Returns the HTTP status.
     #[must_use]
     pub fn status(&self) -> u16 {
         self.code.status()
     }
 
-    /// Body, `application/json`.
+    /// Returns the JSON response body.
     #[must_use]
     pub fn body(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()

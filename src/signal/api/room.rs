@@ -12,7 +12,7 @@ use flotilla_model::room::Room;
 use livekit_protocol as proto;
 use prost::Message as _;
 
-use super::{ApiError, ApiRequest, Call, Code, Format, check, identity};
+use super::{ApiError, ApiRequest, Call, Code, Format, check_size, identity};
 use crate::convert;
 use crate::data::{DataOut, content};
 use crate::id_source::IdSource;
@@ -20,52 +20,52 @@ use crate::media::Channel;
 use crate::room_config::RoomTemplate;
 use crate::session::CommitError;
 
-/// Which response a proposal is answered with.
+/// Encodes the response to a request once its command has a result.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Answer {
+pub struct Responder {
     format: Format,
-    shape: Shape,
+    kind: ResponseKind,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Shape {
+enum ResponseKind {
     Room(Vec<crate::config::EnabledCodec>),
     DeleteRoom,
     RemoveParticipant,
     Muted,
     Participant,
     Subscriptions,
-    /// A move or forward of this identity to this room.
-    Arrival(RoomName, Identity),
+    /// A move or forward, with the destination room and the participant's identity.
+    Transfer(RoomName, Identity),
 }
 
-/// A question to the state.
+/// A read-only `RoomService` request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Query {
     format: Format,
-    what: What,
+    kind: QueryKind,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum What {
+enum QueryKind {
     Rooms(Vec<String>, Vec<crate::config::EnabledCodec>),
     Participants(RoomName),
     Participant(RoomName, Identity),
 }
 
-/// A message for participants.
+/// A decoded `SendData` request.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SendData {
     format: Format,
-    /// Room.
+    /// The destination room.
     pub room: RoomName,
-    /// For [`crate::data::Nonces`].
+    /// The deduplication key, see [`crate::data::Nonces`].
     pub nonce: Option<[u8; 16]>,
     bytes_max: usize,
     request: proto::SendDataRequest,
 }
 
-/// The service's methods.
+/// The method names of `RoomService`.
 pub const METHODS: &[&str] = &[
     "CreateRoom",
     "ListRooms",
@@ -84,60 +84,63 @@ pub const METHODS: &[&str] = &[
 ];
 
 impl ApiRequest<'_> {
-    fn propose(&self, command: Command, shape: Shape) -> Call {
+    fn propose(&self, command: Command, kind: ResponseKind) -> Call {
         let format = self.format;
         Call::Propose {
             command,
             after: None,
-            answer: Answer { format, shape },
+            answer: Responder { format, kind },
         }
     }
 
-    fn read_state(&self, what: What) -> Call {
+    fn read_state(&self, kind: QueryKind) -> Call {
         let format = self.format;
-        Call::Read(Query { format, what })
+        Call::Read(Query { format, kind })
     }
 
-    fn room_shape(&self) -> Shape {
-        Shape::Room(self.config.enabled_codecs.clone())
+    fn room_response(&self) -> ResponseKind {
+        ResponseKind::Room(self.config.enabled_codecs.clone())
     }
 }
 
-/// A room that exists takes over what the request says.
+/// Handles `CreateRoom`. If the room exists, the request's fields update it.
 pub(super) fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
-    let asked: proto::CreateRoomRequest = request.read()?;
+    let body: proto::CreateRoomRequest = request.read()?;
     let (name, preset) = (
-        request.room_name(asked.name.clone())?,
-        asked.room_preset.clone(),
+        request.room_name(body.name.clone())?,
+        body.room_preset.clone(),
     );
-    request.check_metadata(&asked.metadata)?;
-    let template = RoomTemplate::from(asked).over(&preset, request.config);
+    request.check_metadata(&body.metadata)?;
+    let template = RoomTemplate::from(body).with_preset(&preset, request.config);
     let template =
         template.map_err(|unknown| ApiError::new(Code::InvalidArgument, unknown.to_string()))?;
     let command = Command::PutRoom {
         create: template.room(name, request.config, ids),
         options: template.options,
     };
-    Ok(request.propose(command.with_setup(template.setup), request.room_shape()))
+    Ok(request.propose(command.with_setup(template.setup), request.room_response()))
 }
 
-/// A move and a forward have the same request, and both have an empty response.
-pub(super) fn send_to_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
-    let asked: proto::MoveParticipantRequest = request.read()?;
+/// Handles `MoveParticipant` and `ForwardParticipant`, whose messages have the same fields.
+pub(super) fn move_or_forward(
+    request: &ApiRequest<'_>,
+    ids: &mut IdSource,
+) -> Result<Call, ApiError> {
+    let body: proto::MoveParticipantRequest = request.read()?;
     let (room, identity) = (
-        request.require_admin(&asked.room)?,
-        identity(&asked.identity)?,
+        request.require_admin(&body.room)?,
+        identity(&body.identity)?,
     );
-    request.require(|video| video.destination_room == asked.destination_room)?;
-    let destination = request.default_room(asked.destination_room, ids)?;
+    request.require(|video| video.destination_room == body.destination_room)?;
+    let destination = request.default_room(body.destination_room, ids)?;
     if destination.name == room {
         return Err(ApiError::new(
             Code::InvalidArgument,
             "the destination is the participant's own room",
         ));
     }
-    let shape = Shape::Arrival(destination.name.clone(), identity.clone());
+    let kind = ResponseKind::Transfer(destination.name.clone(), identity.clone());
     let change = Box::new(match request.method {
         "MoveParticipant" => ExtensionChange::Move(destination),
         _ => ExtensionChange::Forward(destination, ids.participant()),
@@ -149,48 +152,48 @@ pub(super) fn send_to_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Resu
             sid: None,
             change,
         },
-        shape,
+        kind,
     ))
 }
 
 pub(super) fn list_rooms(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     request.require(|video| video.room_list)?;
-    let asked: proto::ListRoomsRequest = request.read()?;
-    Ok(request.read_state(What::Rooms(
-        asked.names,
+    let body: proto::ListRoomsRequest = request.read()?;
+    Ok(request.read_state(QueryKind::Rooms(
+        body.names,
         request.config.enabled_codecs.clone(),
     )))
 }
 
 pub(super) fn delete_room(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
-    let asked: proto::DeleteRoomRequest = request.read()?;
-    if asked.room.is_empty() {
+    let body: proto::DeleteRoomRequest = request.read()?;
+    if body.room.is_empty() {
         return Err(ApiError::rejected(&Rejection::RoomNotFound));
     }
-    let room = RoomName(asked.room);
-    Ok(request.propose(Command::DeleteRoom { room }, Shape::DeleteRoom))
+    let room = RoomName(body.room);
+    Ok(request.propose(Command::DeleteRoom { room }, ResponseKind::DeleteRoom))
 }
 
 pub(super) fn list_participants(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::ListParticipantsRequest = request.read()?;
-    let room = request.require_admin(&asked.room)?;
-    Ok(request.read_state(What::Participants(room)))
+    let body: proto::ListParticipantsRequest = request.read()?;
+    let room = request.require_admin(&body.room)?;
+    Ok(request.read_state(QueryKind::Participants(room)))
 }
 
 pub(super) fn get_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::RoomParticipantIdentity = request.read()?;
-    let room = request.require_admin(&asked.room)?;
-    Ok(request.read_state(What::Participant(room, identity(&asked.identity)?)))
+    let body: proto::RoomParticipantIdentity = request.read()?;
+    let room = request.require_admin(&body.room)?;
+    Ok(request.read_state(QueryKind::Participant(room, identity(&body.identity)?)))
 }
 
-/// Tokens issued before now are revoked, unless the request names another time; a new one lets the
-/// participant in again. They are revoked as well if the participant is not there, which the response says.
+/// Handles `RemoveParticipant`, and revokes tokens issued before `revoke_token_ts` (default: now).
+/// It revokes them even if the participant is absent and the response is `not_found`.
 pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::RoomParticipantIdentity = request.read()?;
-    let room = request.require_admin(&asked.room)?;
-    let identity = identity(&asked.identity)?;
-    let seconds = match u64::try_from(asked.revoke_token_ts) {
+    let body: proto::RoomParticipantIdentity = request.read()?;
+    let room = request.require_admin(&body.room)?;
+    let identity = identity(&body.identity)?;
+    let seconds = match u64::try_from(body.revoke_token_ts) {
         Ok(0) | Err(_) => request.now.0 / 1000,
         Ok(seconds) => seconds,
     };
@@ -205,17 +208,17 @@ pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
     Ok(Call::Propose {
         command: leave(None),
         after: Some(leave(Some(UnixMillis(seconds.saturating_mul(1000))))),
-        answer: Answer {
+        answer: Responder {
             format,
-            shape: Shape::RemoveParticipant,
+            kind: ResponseKind::RemoveParticipant,
         },
     })
 }
 
 pub(super) fn mute_published_track(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::MuteRoomTrackRequest = request.read()?;
-    let room = request.require_admin(&asked.room)?;
-    if !asked.muted && !request.config.remote_unmute {
+    let body: proto::MuteRoomTrackRequest = request.read()?;
+    let room = request.require_admin(&body.room)?;
+    if !body.muted && !request.config.remote_unmute {
         return Err(ApiError::new(
             Code::FailedPrecondition,
             "remote unmute not enabled",
@@ -223,78 +226,74 @@ pub(super) fn mute_published_track(request: &ApiRequest<'_>) -> Result<Call, Api
     }
     let command = Command::SetTrackMuted {
         room,
-        identity: identity(&asked.identity)?,
-        track: TrackSid(asked.track_sid),
-        muted: asked.muted,
+        identity: identity(&body.identity)?,
+        track: TrackSid(body.track_sid),
+        muted: body.muted,
     };
-    Ok(request.propose(command, Shape::Muted))
+    Ok(request.propose(command, ResponseKind::Muted))
 }
 
 pub(super) fn update_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::UpdateParticipantRequest = request.read()?;
-    let room = request.require_admin(&asked.room)?;
+    let body: proto::UpdateParticipantRequest = request.read()?;
+    let room = request.require_admin(&body.room)?;
     let limits = &request.config.limits;
-    request.check_metadata(&asked.metadata)?;
-    check("name length", asked.name.len(), limits.name_bytes_max)?;
-    let bytes = asked
-        .attributes
-        .iter()
-        .map(|(k, v)| k.len() + v.len())
-        .sum();
-    check("attribute size", bytes, limits.attributes_bytes_max)?;
+    request.check_metadata(&body.metadata)?;
+    check_size("name length", body.name.len(), limits.name_bytes_max)?;
+    let bytes = body.attributes.iter().map(|(k, v)| k.len() + v.len()).sum();
+    check_size("attribute size", bytes, limits.attributes_bytes_max)?;
     let some = |text: String| (!text.is_empty()).then_some(text);
     let command = Command::UpdateParticipant {
         room,
-        identity: identity(&asked.identity)?,
+        identity: identity(&body.identity)?,
         update: ParticipantUpdate {
-            name: some(asked.name),
-            metadata: some(asked.metadata),
-            attributes: asked.attributes.into_iter().collect(),
-            permission: asked.permission.as_ref().map(convert::permission),
+            name: some(body.name),
+            metadata: some(body.metadata),
+            attributes: body.attributes.into_iter().collect(),
+            permission: body.permission.as_ref().map(convert::permission),
         },
     };
-    Ok(request.propose(command, Shape::Participant))
+    Ok(request.propose(command, ResponseKind::Participant))
 }
 
 pub(super) fn update_subscriptions(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::UpdateSubscriptionsRequest = request.read()?;
-    let room = request.require_admin(&asked.room)?;
-    let of_participants = asked
+    let body: proto::UpdateSubscriptionsRequest = request.read()?;
+    let room = request.require_admin(&body.room)?;
+    let of_participants = body
         .participant_tracks
         .into_iter()
         .flat_map(|p| p.track_sids);
-    let tracks = asked
+    let tracks = body
         .track_sids
         .into_iter()
         .chain(of_participants)
         .take(request.config.limits.tracks_per_request_max)
-        .map(|sid| (TrackSid(sid), asked.subscribe))
+        .map(|sid| (TrackSid(sid), body.subscribe))
         .collect();
     let command = Command::UpdateSubscriptions {
         room,
-        identity: identity(&asked.identity)?,
+        identity: identity(&body.identity)?,
         tracks,
     };
-    Ok(request.propose(command, Shape::Subscriptions))
+    Ok(request.propose(command, ResponseKind::Subscriptions))
 }
 
 pub(super) fn update_room_metadata(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::UpdateRoomMetadataRequest = request.read()?;
-    let room = request.require_admin(&asked.room)?;
-    request.check_metadata(&asked.metadata)?;
+    let body: proto::UpdateRoomMetadataRequest = request.read()?;
+    let room = request.require_admin(&body.room)?;
+    request.check_metadata(&body.metadata)?;
     let command = Command::SetRoomMetadata {
         room,
-        metadata: asked.metadata,
+        metadata: body.metadata,
     };
-    Ok(request.propose(command, request.room_shape()))
+    Ok(request.propose(command, request.room_response()))
 }
 
 pub(super) fn send_data(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
-    let asked: proto::SendDataRequest = request.read()?;
-    let room = request.require_admin(&asked.room)?;
-    let nonce = match asked.nonce.len() {
+    let body: proto::SendDataRequest = request.read()?;
+    let room = request.require_admin(&body.room)?;
+    let nonce = match body.nonce.len() {
         0 => request.request_id.map(|id| id.0.to_be_bytes()),
-        bytes => Some(asked.nonce.as_slice().try_into().map_err(|_| {
+        bytes => Some(body.nonce.as_slice().try_into().map_err(|_| {
             let text = format!("nonce must have 16 bytes or none, not {bytes}");
             ApiError::new(Code::InvalidArgument, text)
         })?),
@@ -304,15 +303,16 @@ pub(super) fn send_data(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
         room,
         nonce,
         bytes_max: request.config.limits.data_message_bytes_max,
-        request: asked,
+        request: body,
     }))
 }
 
-impl Answer {
-    /// Whether a state shows the change. A moved participant's client has to join its new room first.
+impl Responder {
+    /// Returns whether `state` reflects the change. A move completes only when the client has
+    /// joined its new room.
     #[must_use]
-    pub fn is_shown_by(&self, state: &State) -> bool {
-        let Shape::Arrival(room, identity) = &self.shape else {
+    pub fn is_visible_in(&self, state: &State) -> bool {
+        let ResponseKind::Transfer(room, identity) = &self.kind else {
             return true;
         };
         state
@@ -321,12 +321,16 @@ impl Answer {
             .is_some_and(|room| room.participants.contains_key(identity))
     }
 
-    /// The response to a proposal's outcome.
+    /// Encodes the response from the command's result.
     ///
     /// # Errors
-    /// An [`ApiError`] that is the response.
+    ///
+    /// Returns the Twirp error if the command failed.
     pub fn finish(&self, result: Result<&Reply, &CommitError>) -> Result<Vec<u8>, ApiError> {
-        let of_participant = matches!(self.shape, Shape::RemoveParticipant | Shape::Participant);
+        let of_participant = matches!(
+            self.kind,
+            ResponseKind::RemoveParticipant | ResponseKind::Participant
+        );
         let reply = result.map_err(|error| match error {
             CommitError::Rejected(Rejection::RoomNotFound) if of_participant => {
                 ApiError::rejected(&Rejection::ParticipantNotFound)
@@ -334,21 +338,27 @@ impl Answer {
             error => ApiError::from(error),
         })?;
         let format = self.format;
-        Ok(match (&self.shape, &reply.outcome) {
-            (Shape::Room(codecs), Outcome::Room(room)) => {
+        Ok(match (&self.kind, &reply.outcome) {
+            (ResponseKind::Room(codecs), Outcome::Room(room)) => {
                 format.write(&convert::room(room, codecs))
             }
-            (Shape::Arrival(..), _) => format.write(&proto::MoveParticipantResponse {}),
-            (Shape::DeleteRoom, _) => format.write(&proto::DeleteRoomResponse {}),
-            (Shape::RemoveParticipant, _) => format.write(&proto::RemoveParticipantResponse {}),
-            (Shape::Subscriptions, _) => format.write(&proto::UpdateSubscriptionsResponse {}),
-            (Shape::Muted, Outcome::Track(track)) => format.write(&proto::MuteRoomTrackResponse {
-                track: Some(convert::track_info(track)),
-            }),
-            (Shape::Participant, Outcome::Participant(participant)) => {
+            (ResponseKind::Transfer(..), _) => format.write(&proto::MoveParticipantResponse {}),
+            (ResponseKind::DeleteRoom, _) => format.write(&proto::DeleteRoomResponse {}),
+            (ResponseKind::RemoveParticipant, _) => {
+                format.write(&proto::RemoveParticipantResponse {})
+            }
+            (ResponseKind::Subscriptions, _) => {
+                format.write(&proto::UpdateSubscriptionsResponse {})
+            }
+            (ResponseKind::Muted, Outcome::Track(track)) => {
+                format.write(&proto::MuteRoomTrackResponse {
+                    track: Some(convert::track_info(track)),
+                })
+            }
+            (ResponseKind::Participant, Outcome::Participant(participant)) => {
                 format.write(&convert::participant_info(participant))
             }
-            (Shape::Room(_) | Shape::Muted | Shape::Participant, _) => {
+            (ResponseKind::Room(_) | ResponseKind::Muted | ResponseKind::Participant, _) => {
                 let text = "the change had an unexpected outcome";
                 return Err(ApiError::new(Code::Internal, text));
             }
@@ -357,14 +367,15 @@ impl Answer {
 }
 
 impl Query {
-    /// The response from a state.
+    /// Runs the query against `state` and encodes the response.
     ///
     /// # Errors
-    /// `not_found` if the participant asked for is not there.
+    ///
+    /// Returns `not_found` if the requested participant does not exist.
     pub fn run(&self, state: &State) -> Result<Vec<u8>, ApiError> {
         let format = self.format;
-        Ok(match &self.what {
-            What::Rooms(names, codecs) => {
+        Ok(match &self.kind {
+            QueryKind::Rooms(names, codecs) => {
                 let wanted = |room: &Room| {
                     names.is_empty() || names.iter().any(|name| name == room.name.as_str())
                 };
@@ -373,14 +384,14 @@ impl Query {
                     rooms: rooms.map(|room| convert::room(room, codecs)).collect(),
                 })
             }
-            What::Participants(room) => {
+            QueryKind::Participants(room) => {
                 let room = state.rooms.get(room);
                 let participants = room.into_iter().flat_map(|room| room.participants.values());
                 format.write(&proto::ListParticipantsResponse {
                     participants: participants.map(|p| convert::participant_info(p)).collect(),
                 })
             }
-            What::Participant(room, identity) => {
+            QueryKind::Participant(room, identity) => {
                 let room = state.rooms.get(room);
                 let participant = room
                     .and_then(|room| room.participants.get(identity))
@@ -392,47 +403,49 @@ impl Query {
 }
 
 impl SendData {
-    /// The message for the room's sessions.
+    /// Builds the data message for the room's sessions.
     ///
     /// # Errors
-    /// `invalid_argument` if it is longer, with its envelope, than clients take messages.
+    ///
+    /// Returns `invalid_argument` if the encoded packet exceeds the message size limit.
     #[expect(deprecated, reason = "receivers read the deprecated fields")]
     pub fn message(&self, room: &Room) -> Result<DataOut, ApiError> {
-        let asked = &self.request;
-        let mut destinations: Vec<Identity> = asked
+        let body = &self.request;
+        let mut destinations: Vec<Identity> = body
             .destination_identities
             .iter()
             .map(|identity| Identity(identity.clone()))
             .collect();
-        let named = |sid: &ParticipantSid| asked.destination_sids.iter().any(|s| s == sid.as_str());
-        if !asked.destination_sids.is_empty() {
+        let named = |sid: &ParticipantSid| body.destination_sids.iter().any(|s| s == sid.as_str());
+        if !body.destination_sids.is_empty() {
             let by_sid = room.participants.values().filter(|p| named(&p.sid));
             destinations.extend(by_sid.map(|participant| participant.identity.clone()));
             if destinations.is_empty() {
-                // All of them are gone, which must not mean everybody.
+                // All named recipients have left. Add a placeholder, because an empty list means
+                // broadcast.
                 destinations.push(Identity(String::new()));
             }
         }
         let identities: Vec<String> = destinations.iter().map(ToString::to_string).collect();
         let packet = proto::DataPacket {
-            kind: asked.kind,
+            kind: body.kind,
             destination_identities: identities.clone(),
             value: Some(proto::data_packet::Value::User(proto::UserPacket {
-                payload: asked.data.clone(),
-                destination_sids: asked.destination_sids.clone(),
+                payload: body.data.clone(),
+                destination_sids: body.destination_sids.clone(),
                 destination_identities: identities,
-                topic: asked.topic.clone(),
+                topic: body.topic.clone(),
                 nonce: self.nonce.map(Vec::from).unwrap_or_default(),
                 ..proto::UserPacket::default()
             })),
             ..proto::DataPacket::default()
         };
         let payload = packet.encode_to_vec();
-        check("data with its envelope", payload.len(), self.bytes_max)?;
+        check_size("data with its envelope", payload.len(), self.bytes_max)?;
         Ok(DataOut {
             from: ParticipantSid(String::new()),
             from_identity: Identity(String::new()),
-            channel: match asked.kind() {
+            channel: match body.kind() {
                 proto::data_packet::Kind::Reliable => Channel::Reliable,
                 proto::data_packet::Kind::Lossy => Channel::Lossy,
             },
@@ -443,7 +456,7 @@ impl SendData {
         })
     }
 
-    /// The response once it is on its way.
+    /// Encodes the empty response.
     #[must_use]
     pub fn finish(&self) -> Vec<u8> {
         self.format.write(&proto::SendDataResponse {})

@@ -1,7 +1,8 @@
-//! `PerformRpc`: a backend calls a method that a participant has registered.
+//! `PerformRpc`, with which a backend calls a method that a participant has registered.
 //!
-//! The request is a data packet from a made-up identity that names the calling node. The client answers to that
-//! identity, so the participant's node knows where to send the answer. Source: LiveKit's `RpcRequest`, version 1.
+//! The request is a data packet from a synthetic identity that contains the calling node's id. The
+//! client responds to that identity, so its home node can route the response. Source: LiveKit's
+//! `RpcRequest`, version 1.
 
 use std::time::Duration;
 
@@ -10,36 +11,37 @@ use livekit_protocol as proto;
 use prost::Message as _;
 use proto::data_packet::Value;
 
-use super::{ApiError, ApiRequest, Call, Code, Format, check, identity};
+use super::{ApiError, ApiRequest, Call, Code, Format, check_size, identity};
 use crate::data::{DataOut, content};
 use crate::id_source::IdSource;
 use crate::media::Channel;
 
 const CALLER_PREFIX: &str = "server-rpc:";
-/// LiveKit's limit of a payload.
+/// LiveKit's maximum RPC payload size, in bytes.
 const PAYLOAD_BYTES_MAX: usize = 15 * 1024;
 const TIMEOUT_MS_DEFAULT: u32 = 15_000;
 const TIMEOUT_MS_MAX: u32 = 300_000;
 /// `RpcError.code` of a method that is not registered.
 const UNSUPPORTED_METHOD: u32 = 1400;
 
-/// One call.
+/// A decoded `PerformRpc` request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rpc {
     format: Format,
     /// The participant's room.
     pub room: RoomName,
-    /// The participant.
+    /// The participant that executes the method.
     pub callee: Identity,
-    /// The identity that the answer is sent to.
+    /// The synthetic identity that receives the response.
     pub caller: Identity,
-    /// How long to wait for it.
+    /// Timeout for the response.
     pub timeout: Duration,
-    /// The request.
+    /// The request packet for the callee.
     pub message: DataOut,
 }
 
-/// The node and the call that a client's message answers, if it answers a backend.
+/// Returns the calling node and its synthetic identity, if a packet is the response to a
+/// `PerformRpc`.
 #[must_use]
 pub fn caller_of(content: u32, destination: Option<&str>) -> Option<(NodeId, Identity)> {
     let caller = destination.filter(|_| content == content::RPC_RESPONSE)?;
@@ -48,14 +50,14 @@ pub fn caller_of(content: u32, destination: Option<&str>) -> Option<(NodeId, Ide
 }
 
 pub(super) fn perform(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
-    let asked: proto::PerformRpcRequest = request.read()?;
+    let body: proto::PerformRpcRequest = request.read()?;
     let (room, callee) = (
-        request.require_admin(&asked.room)?,
-        identity(&asked.destination_identity)?,
+        request.require_admin(&body.room)?,
+        identity(&body.destination_identity)?,
     );
-    check("payload size", asked.payload.len(), PAYLOAD_BYTES_MAX)?;
-    check("method name length", asked.method.len(), PAYLOAD_BYTES_MAX)?;
-    let response_timeout_ms = match asked.response_timeout_ms {
+    check_size("payload size", body.payload.len(), PAYLOAD_BYTES_MAX)?;
+    check_size("method name length", body.method.len(), PAYLOAD_BYTES_MAX)?;
+    let response_timeout_ms = match body.response_timeout_ms {
         0 => TIMEOUT_MS_DEFAULT,
         given => given.min(TIMEOUT_MS_MAX),
     };
@@ -65,8 +67,8 @@ pub(super) fn perform(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Ca
         participant_identity: caller.clone(),
         value: Some(Value::RpcRequest(proto::RpcRequest {
             id,
-            method: asked.method,
-            payload: asked.payload,
+            method: body.method,
+            payload: body.payload,
             response_timeout_ms,
             version: 1,
             compressed_payload: Vec::new(),
@@ -94,10 +96,12 @@ pub(super) fn perform(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Ca
 }
 
 impl Rpc {
-    /// The response from the client's packet.
+    /// Encodes the API response from the client's response packet.
     ///
     /// # Errors
-    /// The client's. Its code and data are in `meta`.
+    ///
+    /// Fails if the packet is invalid or reports an RPC error. `meta` then holds that error's code
+    /// and data.
     pub fn finish(&self, packet: &[u8]) -> Result<Vec<u8>, ApiError> {
         use proto::rpc_response::Value::{CompressedPayload, Error, Payload};
         let unreadable =

@@ -1,4 +1,4 @@
-//! Twirp requests into commands, outcomes into responses.
+//! Tests the server API, from Twirp request to response.
 
 use super::room::METHODS;
 use super::*;
@@ -44,7 +44,7 @@ fn call(method: &str, body: &serde_json::Value) -> Result<Call, ApiError> {
     call_with(&config(), &admin(), method, body)
 }
 
-/// A request carried out all the way, as a node does.
+/// Executes a request against the test state, as a node does, and returns the JSON response.
 fn run(
     world: &mut World,
     method: &str,
@@ -82,7 +82,7 @@ fn run(
 use serde_json::json;
 
 #[test]
-fn rooms_are_made_listed_changed_and_deleted() {
+fn rooms_can_be_created_listed_updated_and_deleted() {
     let mut world = World::new();
     let room = run(
         &mut world,
@@ -125,13 +125,13 @@ fn participants_are_listed_changed_muted_and_removed() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let track = world.publish(alice, microphone());
-    let who = json!({"room": "room", "identity": "alice"});
+    let target = json!({"room": "room", "identity": "alice"});
     let listed = run(&mut world, "ListParticipants", json!({"room": "room"})).expect("listed");
     assert_eq!(listed["participants"][0]["identity"], json!("alice"));
-    let found = run(&mut world, "GetParticipant", who.clone()).expect("found");
+    let found = run(&mut world, "GetParticipant", target.clone()).expect("found");
     assert_eq!(found["tracks"][0]["sid"], json!(track.as_str()));
-    let nobody = json!({"room": "room", "identity": "nobody"});
-    let missing = run(&mut world, "GetParticipant", nobody).expect_err("missing");
+    let unknown = json!({"room": "room", "identity": "unknown"});
+    let missing = run(&mut world, "GetParticipant", unknown).expect_err("missing");
     assert_eq!(missing.code, Code::NotFound);
     let changed = run(
         &mut world,
@@ -150,7 +150,7 @@ fn participants_are_listed_changed_muted_and_removed() {
     assert_eq!(muted["track"]["muted"], json!(true));
     let subscriptions = json!({"room": "room", "identity": "alice", "trackSids": ["TR_1"]});
     run(&mut world, "UpdateSubscriptions", subscriptions).expect("updated");
-    let removed = run(&mut world, "RemoveParticipant", who.clone()).expect("removed");
+    let removed = run(&mut world, "RemoveParticipant", target.clone()).expect("removed");
     assert_eq!(removed, json!({}));
     assert!(world.room().participants.is_empty());
     let (room, alice) = (RoomName::from("room"), Identity::from("alice"));
@@ -160,7 +160,7 @@ fn participants_are_listed_changed_muted_and_removed() {
             .is_revoked(&room, &alice, UnixMillis(WALL.0 - 1000))
     );
     assert!(!world.state.is_revoked(&room, &alice, WALL));
-    let gone = run(&mut world, "RemoveParticipant", who).expect_err("gone");
+    let gone = run(&mut world, "RemoveParticipant", target).expect_err("gone");
     assert_eq!(
         (gone.status(), gone.msg.as_str()),
         (404, "participant does not exist")
@@ -174,7 +174,7 @@ fn participants_are_listed_changed_muted_and_removed() {
 }
 
 #[test]
-fn unmuting_is_a_matter_of_configuration() {
+fn remote_unmute_requires_the_config_option() {
     let body = json!({"room": "room", "identity": "alice", "trackSid": "TR_1"});
     let refused = call("MutePublishedTrack", &body).expect_err("refused");
     assert_eq!(
@@ -189,7 +189,7 @@ fn unmuting_is_a_matter_of_configuration() {
 }
 
 #[test]
-fn every_method_asks_for_its_grant() {
+fn every_method_requires_its_grant() {
     let body = json!({"room": "room", "name": "room", "identity": "alice", "trackSid": "TR_1", "muted": true});
     for method in [
         "CreateRoom",
@@ -223,7 +223,7 @@ fn every_method_asks_for_its_grant() {
 }
 
 #[test]
-fn the_list_of_methods_is_what_is_answered() {
+fn every_listed_method_has_a_handler() {
     for method in METHODS {
         let answer = call(method, &json!({}));
         let is_unknown = matches!(&answer, Err(error) if error.code == Code::BadRoute);
@@ -232,7 +232,7 @@ fn the_list_of_methods_is_what_is_answered() {
 }
 
 #[test]
-fn what_cannot_be_done_is_said_so() {
+fn invalid_requests_return_the_matching_twirp_code() {
     for (method, body, code) in [
         ("Nothing", json!({}), Code::BadRoute),
         ("MoveParticipant", json!({}), Code::Unauthenticated),
@@ -274,7 +274,7 @@ fn what_cannot_be_done_is_said_so() {
 }
 
 #[test]
-fn both_formats_are_spoken() {
+fn content_type_selects_json_or_protobuf() {
     assert_eq!(
         Format::of("application/json; charset=utf-8"),
         Ok(Format::Json)
@@ -315,7 +315,7 @@ fn both_formats_are_spoken() {
 }
 
 #[test]
-fn data_goes_to_those_it_names() {
+fn send_data_reaches_only_its_destinations() {
     let mut world = World::new();
     let bob = world.enter("bob");
     let bob = world.seats[bob].session.sid().to_string();
@@ -323,11 +323,11 @@ fn data_goes_to_those_it_names() {
         Ok(Call::Send(send)) => send,
         other => panic!("unexpected: {other:?}"),
     };
-    let everybody = send(
+    let broadcast = send(
         json!({"room": "room", "data": "aGk=", "kind": "LOSSY", "topic": "t", "nonce": "AAAAAAAAAAAAAAAAAAAAAA=="}),
     );
-    assert_eq!(everybody.nonce, Some([0; 16]));
-    let message = everybody.message(world.room()).expect("short");
+    assert_eq!(broadcast.nonce, Some([0; 16]));
+    let message = broadcast.message(world.room()).expect("short");
     assert_eq!(
         (message.channel, message.destinations.len()),
         (Channel::Lossy, 0)
@@ -355,7 +355,7 @@ fn data_goes_to_those_it_names() {
 }
 
 #[test]
-fn a_room_that_exists_takes_over_what_a_request_says() {
+fn create_room_updates_an_existing_room() {
     let mut world = World::new();
     let first = json!({"name": "r", "emptyTimeout": 60, "metadata": "first"});
     let first = run(&mut world, "CreateRoom", first).expect("created");
@@ -371,9 +371,9 @@ fn a_room_that_exists_takes_over_what_a_request_says() {
     );
 }
 
-/// What SDKs write, newer ones too, and what a person types.
+/// Covers bodies from current SDKs, newer SDKs and hand-written requests.
 #[test]
-fn bodies_of_other_versions_are_understood() {
+fn bodies_with_unknown_or_null_fields_are_accepted() {
     for (method, body) in [
         ("CreateRoom", json!({"name": "a", "somethingNew": 1})),
         (
@@ -403,7 +403,7 @@ fn bodies_of_other_versions_are_understood() {
 }
 
 #[test]
-fn messages_are_limited_with_their_envelope() {
+fn send_data_size_limit_includes_the_envelope() {
     let mut world = World::new();
     world.enter("bob");
     let limit = config().limits.data_message_bytes_max;
@@ -444,7 +444,7 @@ fn messages_are_limited_with_their_envelope() {
 }
 
 #[test]
-fn an_unknown_path_is_named() {
+fn bad_route_error_contains_the_path() {
     let error = ApiError::no_route("POST /twirp/livekit.Nothing/Do");
     let body: serde_json::Value = serde_json::from_slice(&error.body()).expect("JSON");
     assert_eq!(
@@ -459,7 +459,7 @@ fn an_unknown_path_is_named() {
 
 proptest! {
     #[test]
-    fn any_body_is_read_or_refused(
+    fn parsing_arbitrary_bodies_never_panics(
         method in 0..11usize,
         body in proptest::collection::vec(any::<u8>(), 0..100),
         json in any::<bool>(),

@@ -1,6 +1,7 @@
-//! An event of the outbox as LiveKit posts it: a `WebhookEvent` in JSON, and a token with that body's hash.
+//! Builds LiveKit webhook requests: a JSON `WebhookEvent` and a token that contains its hash.
 //!
-//! `flotilla-node` does the posting. Also reads webhooks from configurations and tokens.
+//! `flotilla-node` sends the requests. This module also parses webhook settings from configurations
+//! and tokens.
 
 use std::collections::BTreeSet;
 
@@ -16,24 +17,25 @@ use crate::config::SessionConfig;
 use crate::token::{self, Claims, TokenError};
 use crate::{agent, convert};
 
-/// LiveKit's type of the body. It keeps frameworks from parsing a body before its hash is checked.
+/// LiveKit's webhook content type. It stops web frameworks from parsing a body before its hash is
+/// verified.
 pub const CONTENT_TYPE: &str = "application/webhook+json";
 const TOKEN_LIFETIME_S: u64 = 300;
 
-/// `livekit.WebhookConfig`.
+/// The settings of one webhook, as in `livekit.WebhookConfig`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct WebhookConfig {
-    /// Where to post.
+    /// The receiver's URL.
     pub url: String,
-    /// The API key that signs.
+    /// The API key that signs the requests.
     #[serde(default, alias = "signingKey")]
     pub signing_key: String,
-    /// Which events.
+    /// The filter that selects events for this webhook.
     #[serde(default, alias = "filterParams")]
     pub filter_params: FilterParams,
 }
 
-/// `livekit.FilterParams`.
+/// Event names to include or exclude, as in `livekit.FilterParams`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct FilterParams {
@@ -63,7 +65,8 @@ impl TryFrom<WebhookConfig> for Webhook {
     }
 }
 
-/// The body to post. Its `id` follows from what has happened, so every node and region gives the same.
+/// Returns the request body for an event. The event `id` derives from its content, so all nodes and
+/// regions agree on it.
 #[must_use]
 pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
     let (room, notice) = queued.content()?;
@@ -105,10 +108,11 @@ pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
     serde_json::to_vec(&event).ok()
 }
 
-/// The `Authorization` header for a body.
+/// Returns the `Authorization` header for `body`.
 ///
 /// # Errors
-/// This node does not have the key.
+///
+/// Fails if this node does not have the API key.
 pub fn authorization(
     body: &[u8],
     key: &str,

@@ -1,4 +1,4 @@
-//! Upgrade requests, good and bad.
+//! Tests of valid and invalid upgrade requests.
 
 use super::*;
 use crate::session::testing::{WALL, claims, config};
@@ -29,7 +29,7 @@ fn request() -> JoinRequest {
         }),
         publisher_offer: Some(SessionDescription {
             r#type: "offer".into(),
-            // Bytes that need the letters in which the alphabets differ.
+            // These bytes encode differently in standard and URL-safe base64.
             sdp: "v=0 ~~~???>>> ÿÿÿ".repeat(20),
             id: 1,
             ..SessionDescription::default()
@@ -58,7 +58,7 @@ fn wrapped(request: &JoinRequest, gzip: bool) -> Vec<u8> {
 }
 
 #[test]
-fn join_requests_are_read_in_every_spelling() {
+fn join_request_decodes_from_every_base64_variant() {
     for gzip in [false, true] {
         let bytes = wrapped(&request(), gzip);
         for text in [
@@ -74,7 +74,7 @@ fn join_requests_are_read_in_every_spelling() {
 }
 
 #[test]
-fn v1_takes_everything_from_the_join_request() {
+fn v1_parameters_come_from_the_join_request() {
     let text = URL_SAFE
         .encode(wrapped(&request(), true))
         .replace('=', "%3D");
@@ -89,7 +89,7 @@ fn v1_takes_everything_from_the_join_request() {
 }
 
 #[test]
-fn a_resume_names_its_session() {
+fn resume_request_carries_the_sid_and_reason() {
     let resume = JoinRequest {
         reconnect: true,
         participant_sid: "PA_1".into(),
@@ -109,7 +109,7 @@ fn a_resume_names_its_session() {
 }
 
 #[test]
-fn v0_takes_everything_from_the_query() {
+fn v0_parameters_come_from_the_query() {
     let attributes = URL_SAFE.encode(r#"{"mood":"good"}"#);
     let query = format!(
         "access_token={}&sdk=js&version=2.0.0&protocol=15&os=mac%20OS&browser=Safari&auto_subscribe=0\
@@ -131,7 +131,7 @@ fn v0_takes_everything_from_the_query() {
 }
 
 #[test]
-fn a_connection_that_publishes_is_a_participant_of_its_own() {
+fn publish_only_connection_gets_a_separate_identity() {
     let open = |claims: &Claims, query: &str| {
         let token = token::create(claims.clone(), "devkey", "secret").expect("signed");
         let query = format!("access_token={token}&{query}");
@@ -156,7 +156,7 @@ fn a_connection_that_publishes_is_a_participant_of_its_own() {
 }
 
 #[test]
-fn refusals_have_their_status() {
+fn invalid_requests_return_400_or_401() {
     let token = token();
     let status = |endpoint, query: &str| {
         connect(endpoint, query, None, &config(), WALL)
@@ -181,7 +181,7 @@ fn refusals_have_their_status() {
 }
 
 #[test]
-fn own_attributes_take_a_grant() {
+fn setting_own_attributes_requires_a_grant() {
     let mut claims = claims("alice");
     claims.video.get_or_insert_default().can_update_own_metadata = None;
     let token = token::create(claims, "devkey", "secret").expect("signed");
@@ -192,7 +192,7 @@ fn own_attributes_take_a_grant() {
 }
 
 #[test]
-fn names_have_limits() {
+fn overlong_identity_or_room_name_is_rejected() {
     let mut long = claims(&"x".repeat(257));
     let token =
         |claims: &Claims| token::create(claims.clone(), "devkey", "secret").expect("signed");
@@ -208,7 +208,7 @@ fn names_have_limits() {
 }
 
 #[test]
-fn a_bomb_is_not_inflated() {
+fn oversized_compressed_join_request_is_rejected() {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(&vec![0; 8 << 20]).expect("in memory");
     let wrapped = WrappedJoinRequest {
@@ -224,7 +224,7 @@ fn a_bomb_is_not_inflated() {
 }
 
 #[test]
-fn rejections_of_the_log_have_their_status() {
+fn command_rejections_map_to_http_statuses() {
     let status = |rejection: Rejection| HttpError::from(&rejection).status;
     assert_eq!(status(Rejection::RoomNotFound), 404);
     assert_eq!(status(Rejection::TokenRevoked), 401);
@@ -234,7 +234,7 @@ fn rejections_of_the_log_have_their_status() {
 
 proptest! {
     #[test]
-    fn any_query_is_read_or_refused(query in "\\PC{0,200}", v1 in any::<bool>()) {
+    fn parsing_arbitrary_queries_never_panics(query in "\\PC{0,200}", v1 in any::<bool>()) {
         let endpoint = if v1 { Endpoint::V1 } else { Endpoint::V0 };
         let _ = parameters(endpoint, &query, &config());
         let _ = parameters(endpoint, &format!("join_request={query}"), &config());
@@ -242,7 +242,7 @@ proptest! {
     }
 
     #[test]
-    fn any_join_request_is_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200), gzip in 0..3i32) {
+    fn decoding_arbitrary_join_requests_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200), gzip in 0..3i32) {
         let _ = decode_join_request(&bytes, 1000);
         let wrapped = WrappedJoinRequest { compression: gzip, join_request: bytes };
         let _ = decode_join_request(URL_SAFE.encode(wrapped.encode_to_vec()).as_bytes(), 1000);

@@ -1,4 +1,5 @@
-//! Tracks: `AddTrackRequest` into the model's record, that into `TrackInfo`.
+//! Track conversions: from `AddTrackRequest` to the model's `Track`, and from `Track` to
+//! `TrackInfo`.
 
 use flotilla_model::track;
 
@@ -7,12 +8,12 @@ use super::{
     proto, quality, source,
 };
 
-/// Encodings kept of one request.
+/// Maximum number of codecs taken from one request.
 const CODECS_MAX: usize = 4;
-/// Layers kept of one encoding.
+/// Maximum number of layers per codec.
 const LAYERS_MAX: usize = 4;
 
-/// A track as messages carry it.
+/// Converts a track to protobuf.
 #[must_use]
 #[expect(deprecated, reason = "older clients read the deprecated fields")]
 pub fn track_info(track: &Track) -> proto::TrackInfo {
@@ -73,7 +74,8 @@ fn codec_info(track: &Track, codec: &TrackCodec) -> proto::SimulcastCodecInfo {
     }
 }
 
-/// Audio has one layer in the model, for its SSRC, and none in messages.
+/// Returns a codec's video layers. Audio yields none, although the model stores one layer for its
+/// SSRC.
 fn layers(track: &Track, codec: &TrackCodec) -> Vec<proto::VideoLayer> {
     if track.kind == Kind::Audio {
         return Vec::new();
@@ -91,7 +93,7 @@ fn layers(track: &Track, codec: &TrackCodec) -> Vec<proto::VideoLayer> {
     codec.layers.iter().enumerate().map(layer).collect()
 }
 
-/// The record of a track that a client is about to publish.
+/// Creates the model's track from a client's `AddTrackRequest`.
 #[must_use]
 #[expect(deprecated, reason = "older clients set the deprecated fields")]
 pub fn track_of(
@@ -151,7 +153,8 @@ fn kind(request: &proto::AddTrackRequest) -> Kind {
     }
 }
 
-/// Camera and microphone play in step, and so do a screen and its sound.
+/// Returns the default stream id. It synchronizes camera with microphone, and screen share video
+/// with its audio.
 fn default_stream(source: Source, sid: &TrackSid) -> String {
     match source {
         Source::Camera | Source::Microphone => "camera".to_owned(),
@@ -160,14 +163,14 @@ fn default_stream(source: Source, sid: &TrackSid) -> String {
     }
 }
 
-/// The encodings a request names; at least one. A codec that is not enabled gives way to the first
-/// one of its kind that is: the client reads from the reply what to send.
+/// Returns a request's codecs, at least one. A disabled codec falls back to the first enabled codec
+/// of its kind. The response tells the client which codec to send.
 #[must_use]
 pub fn codecs(request: &proto::AddTrackRequest, enabled: &[EnabledCodec]) -> Vec<TrackCodec> {
     let kind = kind(request);
     let mut codecs: Vec<TrackCodec> = Vec::new();
-    // The first codec may go without a cid, for the request names the track. A backup codec that does
-    // is published by another request.
+    // The first codec may omit its cid and use the request's. A backup codec without a cid is
+    // published by a later request.
     let named = request
         .simulcast_codecs
         .iter()
@@ -215,7 +218,8 @@ pub fn codecs(request: &proto::AddTrackRequest, enabled: &[EnabledCodec]) -> Vec
     codecs
 }
 
-/// `vp8` and `video/VP8` both mean `video/vp8`; nothing said means nothing known.
+/// Normalizes a codec name: `vp8` and `video/VP8` both become `video/vp8`. An empty name stays
+/// empty.
 fn mime(kind: Kind, codec: &str) -> String {
     let codec = codec.to_ascii_lowercase();
     if codec.is_empty() || codec.contains('/') {
@@ -296,7 +300,7 @@ fn layers_of(
     }
 }
 
-/// LiveKit's SDKs name their simulcast streams so.
+/// Returns the RID that LiveKit's SDKs use for a simulcast quality.
 fn default_rid(quality: Quality) -> &'static str {
     match quality {
         Quality::Low => "q",
@@ -359,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn simulcast_layers_are_ordered_and_named() {
+    fn simulcast_layers_are_sorted_and_get_default_rids() {
         let track = track_of(&camera("vp8"), "TR_1".into(), &enabled());
         assert!(track.simulcast);
         assert_eq!(track.stream, "camera");
@@ -374,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_codec_that_is_not_enabled_gives_way() {
+    fn disabled_codec_falls_back_to_an_enabled_one() {
         let mut request = camera("av1");
         request.simulcast_codecs[0].video_layer_mode = 2;
         let track = track_of(&request, "TR_1".into(), &enabled());
@@ -383,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn track_info_carries_what_takeover_needs() {
+    fn track_info_includes_mid_ssrc_and_dimensions() {
         let mut track = track_of(&camera("vp8"), "TR_1".into(), &enabled());
         track.codecs[0].mid = "7".into();
         track.codecs[0].layers[1].ssrc = 99;

@@ -1,5 +1,5 @@
-//! What a room remembers of its data messages: the last seconds for those who have just joined, and
-//! the nonces of the API's `SendData`. Owned by the node, one each per room.
+//! Per-room buffers of recent data messages for replay, and of `SendData` nonces for deduplication.
+//! The node owns them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,36 +9,39 @@ use flotilla_model::id::{ParticipantSid, UnixMillis};
 
 use super::DataOut;
 
-/// Bytes kept for joiners; the oldest messages go first.
+/// Capacity of the replay cache for joins, in bytes. The oldest messages are evicted first.
 const JOIN_BYTES_MAX: usize = 100_000;
-/// Bytes kept for them, per room and node. When it falls, a busy room loses messages in a takeover.
+/// Capacity of the replay cache for takeovers, in bytes per room and node. If it is too small, busy
+/// rooms lose messages in a takeover.
 const MOVE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// A message that is kept.
+/// A cached data message with its timestamps.
 #[derive(Clone, Debug)]
 pub struct Sent {
-    /// When it was sent.
+    /// The local time at which the message was sent.
     pub at: Instant,
-    /// The log's time then, as the sender's node had it; 0: not known.
+    /// The Raft log's timestamp on the sender's node at send time, or 0 if unknown.
     pub log_time: UnixMillis,
     /// The message.
     pub message: Arc<DataOut>,
 }
 
 impl Sent {
-    /// Whether it was certainly sent before somebody joined at this time of the log.
+    /// Returns whether the message certainly predates a join with the log timestamp `joined`.
     #[must_use]
     pub fn is_before(&self, joined: UnixMillis) -> bool {
         self.log_time.0 != 0 && self.log_time < joined
     }
 }
 
-/// Recent numbered reliable messages of a room, replayed to a session right after its join and
-/// before any newer message: sessions drop numbers that are not above the last one of a sender.
+/// A room's recent reliable messages, for replay.
+///
+/// Replay must precede newer messages, because sessions drop sequence numbers at or below a
+/// sender's last one.
 #[derive(Clone, Debug)]
 pub struct Cache {
     messages: VecDeque<Sent>,
-    /// Numbers of each sender's messages among them.
+    /// The cached sequence numbers, per sender.
     numbers: BTreeMap<ParticipantSid, BTreeSet<u32>>,
     bytes: usize,
     age_max: Duration,
@@ -46,19 +49,19 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// How long a message is kept for joiners. When it falls, messages sent while somebody joins get lost.
+    /// Retention of messages for joining participants. A join that takes longer can miss messages.
     pub const JOIN_AGE_MAX: Duration = Duration::from_secs(10);
-    /// How long messages are kept for those who move to another node.
+    /// Retention of messages for participants that move to another node.
     pub const MOVE_AGE_MAX: Duration = Duration::from_secs(20);
 
-    /// For those who join.
+    /// Creates a cache for replay to joining participants.
     #[must_use]
     pub fn for_joins() -> Self {
         Self::new(Self::JOIN_AGE_MAX, JOIN_BYTES_MAX)
     }
 
-    /// For those who are taken over by another node: what was on its way to them is lost with the
-    /// former home.
+    /// Creates a cache for replay after a takeover, which loses the messages in flight at the
+    /// previous home.
     #[must_use]
     pub fn for_moves() -> Self {
         Self::new(Self::MOVE_AGE_MAX, MOVE_BYTES_MAX)
@@ -74,7 +77,7 @@ impl Cache {
         }
     }
 
-    /// Remembers a message, if it is one that is replayed, once.
+    /// Caches a message, unless it is a duplicate, is unreliable or has no sequence number.
     pub fn push(&mut self, sent: Sent) {
         let (at, message) = (sent.at, &sent.message);
         if !message.is_numbered() {
@@ -88,14 +91,14 @@ impl Cache {
         }
     }
 
-    /// What somebody new gets, oldest first.
+    /// Returns the unexpired messages, oldest first.
     pub fn replay(&mut self, now: Instant) -> impl Iterator<Item = &Sent> {
         self.expire(now);
         self.messages.iter()
     }
 
-    /// Numbers that are kept, as runs without a gap `(sender, first, last)`: of each sender the highest ones, `max` runs
-    /// at most.
+    /// Returns the cached sequence numbers as ranges `(sender, first, last)`. Yields only each
+    /// sender's highest `max` ranges.
     pub fn runs(&self, max: usize) -> impl Iterator<Item = (&ParticipantSid, u32, u32)> {
         self.numbers.iter().flat_map(move |(sender, numbers)| {
             let mut numbers = numbers.iter().rev().copied().peekable();
@@ -111,7 +114,7 @@ impl Cache {
         })
     }
 
-    /// Forgets a sender's messages.
+    /// Removes all messages of `sender`.
     pub fn forget(&mut self, sender: &ParticipantSid) {
         if self.numbers.remove(sender).is_some() {
             self.messages.retain(|sent| sent.message.from != *sender);
@@ -120,7 +123,7 @@ impl Cache {
         }
     }
 
-    /// Forgets what is too old. Whether nothing is left.
+    /// Evicts expired messages, and returns whether the cache is then empty.
     pub fn is_empty_by(&mut self, now: Instant) -> bool {
         self.expire(now);
         self.messages.is_empty()
@@ -143,15 +146,15 @@ impl Cache {
     }
 }
 
-/// How many nonces are remembered.
+/// Maximum number of stored nonces per room.
 const NONCES_MAX: usize = 100;
 
-/// The nonces of a room's last `SendData` calls; a repeated one is sent once.
+/// The nonces of a room's recent `SendData` calls, for deduplicating retries.
 #[derive(Clone, Debug, Default)]
 pub struct Nonces(VecDeque<[u8; 16]>);
 
 impl Nonces {
-    /// Remembers a nonce; whether it is new. Calls without nonce are always new.
+    /// Records a nonce and returns whether it is new. `None` always counts as new.
     pub fn insert(&mut self, nonce: Option<[u8; 16]>) -> bool {
         let Some(nonce) = nonce else {
             return true;
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_the_highest_numbers_without_a_gap() {
+    fn runs_returns_the_highest_contiguous_sequence_ranges() {
         let now = crate::session::testing::start();
         let mut cache = Cache::for_moves();
         for number in [1, 2, 4, 5, 6, 9] {
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn joiners_get_the_last_ten_seconds_in_order() {
+    fn join_cache_replays_the_last_ten_seconds_in_order() {
         let start = crate::session::testing::start();
         let mut cache = Cache::for_joins();
         cache.push(sent(start, &message(1, 10)));
@@ -232,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_when_there_are_too_many_bytes() {
+    fn full_cache_evicts_the_oldest_messages() {
         let start = crate::session::testing::start();
         let mut cache = Cache::for_joins();
         for sequence in 1..=5 {
@@ -242,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_again_what_was_said_before_they_joined() {
+    fn is_before_filters_messages_sent_before_the_join() {
         let start = crate::session::testing::start();
         let mut cache = Cache::for_moves();
         for (sequence, log_time) in [(1, 700), (2, 0), (3, 900), (4, 1000)] {
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_again_is_kept_once() {
+    fn duplicate_messages_are_cached_once() {
         let start = crate::session::testing::start();
         let mut cache = Cache::for_moves();
         for sequence in [3, 4, 3, 2, 4] {
@@ -281,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nonce_counts_once_until_a_hundred_others_came() {
+    fn nonce_is_a_duplicate_until_evicted() {
         let mut nonces = Nonces::default();
         let nonce = |number: u8| Some([number; 16]);
         assert!(nonces.insert(nonce(0)));

@@ -1,8 +1,8 @@
-//! `livekit.DataPacket` as bytes: read and rewritten field by field, unknown fields kept.
+//! Inspects and rewrites an encoded `livekit.DataPacket`, preserving unknown fields.
 //!
-//! Clients put fields into packets that no server knows yet, and receivers must get them. So the
-//! packet is never decoded into a message; a walker over the wire format (tag, wire type, payload)
-//! replaces the fields that are the server's to set and copies all others.
+//! Clients may send fields that the server does not know, and receivers must get them. This module
+//! therefore works on the protobuf wire format. It replaces the server-controlled fields and copies
+//! all others.
 
 use bytes::Bytes;
 use flotilla_model::id::Identity;
@@ -12,15 +12,15 @@ use thiserror::Error;
 pub mod content {
     /// `UserPacket`.
     pub const USER: u32 = 2;
-    /// `ActiveSpeakerUpdate`: the server's to send.
+    /// `ActiveSpeakerUpdate`, which only the server may send.
     pub const SPEAKER: u32 = 3;
     /// `Transcription`: only agents send it.
     pub const TRANSCRIPTION: u32 = 7;
-    /// `MetricsBatch`: only for those who may see metrics.
+    /// `MetricsBatch`, delivered only to participants with the metrics permission.
     pub const METRICS: u32 = 8;
-    /// A call of a method.
+    /// `RpcRequest`.
     pub const RPC_REQUEST: u32 = 10;
-    /// Its result.
+    /// `RpcResponse`.
     pub const RPC_RESPONSE: u32 = 12;
     /// `DataStream.Header`.
     pub const STREAM_HEADER: u32 = 13;
@@ -42,59 +42,60 @@ const USER_PARTICIPANT_IDENTITY: u32 = 5;
 const USER_DESTINATION_IDENTITIES: u32 = 6;
 const USER_NONCE: u32 = 11;
 
-/// Most destinations that a packet may name.
+/// Maximum number of destinations in a packet.
 const DESTINATIONS_MAX: usize = 10_000;
 
-/// Why a packet is discarded.
+/// The reason why a data packet is discarded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum PacketError {
-    /// A tag, length or number is cut off or too long.
+    /// A tag, length or varint is truncated or too long.
     #[error("data packet is malformed")]
     Malformed,
-    /// A text is not UTF-8.
+    /// A string field is not valid UTF-8.
     #[error("data packet holds a text that is not UTF-8")]
     Text,
-    /// Names too many destinations.
+    /// The packet has too many destinations.
     #[error("data packet names too many destinations")]
     Destinations,
 }
 
-/// What a packet says of itself.
+/// The routing fields of a data packet.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Inspected {
-    /// Identity the sender wrote into it.
+pub struct RoutingFields {
+    /// The sender identity that the client claims. It is not verified.
     pub participant_identity: String,
-    /// Who is to get it, from the packet or, failing that, from its `UserPacket`.
+    /// The recipients. If the packet lists none, they come from its `UserPacket`.
     pub destinations: Vec<Identity>,
-    /// Sids that old clients name instead.
+    /// The recipients' sids, which older clients send instead of identities.
     pub destination_sids: Vec<String>,
-    /// Sender's number.
+    /// The sender's sequence number.
     pub sequence: u32,
-    /// Field number of its content; 0: none that we know.
+    /// The field number of the packet's content, or 0 if it is unknown.
     pub content: u32,
 }
 
-/// What the server writes into a packet.
+/// The values of the server-controlled fields of a data packet.
 #[derive(Clone, Copy, Debug)]
 pub struct Rewrite<'a> {
-    /// `kind`: lossy or not.
+    /// Whether the packet's `kind` is lossy.
     pub lossy: bool,
-    /// Sender's identity; empty: hidden.
+    /// The sender's identity, or empty for a hidden sender.
     pub identity: &'a str,
-    /// Sender's sid; empty: hidden.
+    /// The sender's sid, or empty for a hidden sender.
     pub sid: &'a str,
-    /// Number; 0: none.
+    /// The sequence number, or 0 for none.
     pub sequence: u32,
-    /// Who is to get it.
+    /// The recipients.
     pub destinations: &'a [Identity],
 }
 
-/// Reads what the server needs to know.
+/// Extracts the routing fields of an encoded packet.
 ///
 /// # Errors
-/// [`PacketError`] if the bytes are not a protobuf message.
-pub fn inspect(packet: &[u8]) -> Result<Inspected, PacketError> {
-    let mut seen = Inspected::default();
+///
+/// Returns [`PacketError`] if the packet is malformed or has too many destinations.
+pub fn inspect(packet: &[u8]) -> Result<RoutingFields, PacketError> {
+    let mut seen = RoutingFields::default();
     let mut user_destinations = Vec::new();
     for field in Fields(packet) {
         let field = field?;
@@ -121,7 +122,7 @@ pub fn inspect(packet: &[u8]) -> Result<Inspected, PacketError> {
     Ok(seen)
 }
 
-/// The nonce of a `UserPacket`, by which the API's callers name a message that they may send again.
+/// Returns the nonce of a `UserPacket`, which identifies retries of a `SendData` call.
 #[must_use]
 pub fn nonce(packet: &[u8]) -> Option<[u8; 16]> {
     let find = |message, number| {
@@ -163,15 +164,16 @@ fn push<T>(list: &mut Vec<T>, item: T) -> Result<(), PacketError> {
     Ok(())
 }
 
-/// The oneof `value`; 9 to 12 are chat and RPC, 6 is SIP DTMF, 18 is encrypted.
+/// Returns whether a field number belongs to the `value` oneof of `DataPacket`.
 fn is_content(number: u32) -> bool {
     matches!(number, 2 | 3 | 6..=15 | 18)
 }
 
-/// Writes the server's fields and copies all others as they are.
+/// Replaces the server-controlled fields, and copies all others unchanged.
 ///
 /// # Errors
-/// [`PacketError`] if the bytes are not a protobuf message.
+///
+/// Returns [`PacketError`] if the packet is malformed.
 pub fn rewrite(packet: &[u8], with: &Rewrite<'_>) -> Result<Bytes, PacketError> {
     let mut out =
         Vec::with_capacity(packet.len() + with.identity.len() * 2 + with.sid.len() * 2 + 32);
@@ -241,7 +243,7 @@ fn put_bytes(out: &mut Vec<u8>, number: u32, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// An empty text is not written, as proto3 has it.
+/// Writes a string field. An empty string is omitted, as in proto3.
 fn put_text(out: &mut Vec<u8>, number: u32, text: &str) {
     if !text.is_empty() {
         put_bytes(out, number, text.as_bytes());
@@ -258,7 +260,7 @@ fn string(bytes: &[u8]) -> Result<String, PacketError> {
 struct Field<'a> {
     number: u32,
     value: Value<'a>,
-    /// Tag and value as they stood.
+    /// The field's original bytes, including its tag.
     raw: &'a [u8],
 }
 
@@ -268,7 +270,7 @@ enum Value<'a> {
     Fixed,
 }
 
-/// Walks the top level of a message.
+/// An iterator over the top-level fields of an encoded message.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -287,7 +289,7 @@ impl<'a> Fields<'a> {
                 Value::Bytes(self.take(length)?)
             }
             5 => self.fixed(4)?,
-            // Groups have been gone since proto3 began.
+            // Proto3 does not support the group wire types.
             _ => return Err(PacketError::Malformed),
         };
         let raw = &start[..start.len() - self.0.len()];
@@ -374,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn inspection_reads_what_the_server_needs() {
+    fn inspect_extracts_the_routing_fields() {
         let seen = inspect(&packet().encode_to_vec()).expect("well formed");
         assert_eq!(seen.participant_identity, "forged");
         assert_eq!(
@@ -386,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn destinations_of_the_user_packet_count_when_the_packet_has_none() {
+    fn destinations_fall_back_to_the_user_packet() {
         let packet = DataPacket {
             value: Some(data_packet::Value::User(UserPacket {
                 destination_identities: vec!["bob".into()],
@@ -399,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn rewriting_sets_the_servers_fields_and_keeps_the_rest() {
+    fn rewrite_sets_server_fields_and_preserves_unknown_ones() {
         let mut bytes = packet().encode_to_vec();
         bytes.extend(UNKNOWN);
         let destinations = [Identity::from("bob")];
@@ -421,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hidden_sender_leaves_no_name() {
+    fn rewrite_omits_identity_and_sid_of_a_hidden_sender() {
         let out = rewrite(
             &packet().encode_to_vec(),
             &Rewrite {
@@ -441,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_packets_are_refused() {
+    fn malformed_packets_are_rejected() {
         for bytes in [
             &[0x00][..],
             &[0x0a],
@@ -456,7 +458,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_walked_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
+        fn rewrite_of_arbitrary_bytes_fails_or_yields_a_valid_packet(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
             let seen = inspect(&bytes);
             let out = rewrite(&bytes, &with(&[]));
             if let (Ok(seen), Ok(out)) = (seen, out) {
@@ -468,7 +470,7 @@ mod tests {
         }
 
         #[test]
-        fn rewriting_agrees_with_the_library(payload in proptest::collection::vec(any::<u8>(), 0..64), sequence in any::<u32>(), sid in "[A-Z_a-z0-9]{0,20}") {
+        fn rewritten_packets_decode_with_prost(payload in proptest::collection::vec(any::<u8>(), 0..64), sequence in any::<u32>(), sid in "[A-Z_a-z0-9]{0,20}") {
             let mut packet = packet();
             if let Some(data_packet::Value::User(user)) = &mut packet.value {
                 user.payload.clone_from(&payload);

@@ -15,7 +15,7 @@ use prost::Message as _;
 use super::core::Core;
 use super::live::Live;
 use super::{Output, rejoin};
-use crate::data::{DataOut, Inspected, Rewrite, content, inspect, rewrite};
+use crate::data::{DataOut, Rewrite, RoutingFields, content, inspect, rewrite};
 use crate::media::{self, Channel, Target};
 
 /// The channels on which the client receives, and the numbers seen.
@@ -138,7 +138,7 @@ impl Live {
     }
 
     /// The packet as others get it.
-    fn stamp(&self, channel: Channel, payload: &[u8], seen: Inspected) -> Option<DataOut> {
+    fn stamp(&self, channel: Channel, payload: &[u8], seen: RoutingFields) -> Option<DataOut> {
         let hidden = self.me.permission.hidden;
         let destinations = self.destinations(&seen);
         // Whoever addresses only people that are not there addresses nobody.
@@ -177,7 +177,7 @@ impl Live {
     }
 
     /// Agents write down what others say.
-    fn speaks_for_others(&self, seen: &Inspected) -> bool {
+    fn speaks_for_others(&self, seen: &RoutingFields) -> bool {
         self.me.permission.agent
             && !seen.participant_identity.is_empty()
             && matches!(
@@ -189,7 +189,7 @@ impl Live {
             )
     }
 
-    fn destinations(&self, seen: &Inspected) -> Vec<Identity> {
+    fn destinations(&self, seen: &RoutingFields) -> Vec<Identity> {
         if !seen.destinations.is_empty() || seen.destination_sids.is_empty() {
             return seen.destinations.clone();
         }

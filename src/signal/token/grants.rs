@@ -1,4 +1,4 @@
-//! The grants inside a token, with LiveKit's JSON names, and its texts for kinds and sources.
+//! The grants of an access token, and LiveKit's names for participant kinds and track sources.
 
 use std::collections::BTreeSet;
 
@@ -27,49 +27,49 @@ pub struct VideoGrant {
     /// May record rooms.
     #[serde(skip_serializing_if = "is_false")]
     pub room_record: bool,
-    /// Administers `room`.
+    /// May administer `room`.
     #[serde(skip_serializing_if = "is_false")]
     pub room_admin: bool,
     /// May join `room`.
     #[serde(skip_serializing_if = "is_false")]
     pub room_join: bool,
-    /// The room meant.
+    /// The room that `room_join` and `room_admin` apply to.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub room: String,
-    /// May publish tracks; absent: yes.
+    /// May publish tracks. Defaults to true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_publish: Option<bool>,
-    /// May subscribe; absent: yes.
+    /// May subscribe to tracks. Defaults to true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_subscribe: Option<bool>,
-    /// May send data; absent: as `can_publish`.
+    /// May send data messages. Defaults to `can_publish`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_publish_data: Option<bool>,
-    /// Sources that may be published; empty: all.
+    /// The track sources that may be published. An empty list allows all.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub can_publish_sources: Vec<String>,
-    /// May change its own metadata; absent: no.
+    /// May update the participant's own metadata. Defaults to false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_update_own_metadata: Option<bool>,
-    /// Administers ingress.
+    /// May administer ingress.
     #[serde(skip_serializing_if = "is_false")]
     pub ingress_admin: bool,
-    /// Not shown to others.
+    /// Hides the participant from other participants.
     #[serde(skip_serializing_if = "is_false")]
     pub hidden: bool,
-    /// Is a recorder.
+    /// Marks the participant as a recorder.
     #[serde(skip_serializing_if = "is_false")]
     pub recorder: bool,
-    /// Is an agent or an agents' worker.
+    /// Marks the holder as an agent or an agent worker.
     #[serde(skip_serializing_if = "is_false")]
     pub agent: bool,
-    /// May receive others' metrics.
+    /// May receive the metrics of other participants.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_subscribe_metrics: Option<bool>,
     /// May manage an agent's session.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_manage_agent_session: Option<bool>,
-    /// Where participants may be moved or forwarded to.
+    /// The room to which the holder may move or forward participants.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub destination_room: String,
 }
@@ -78,7 +78,7 @@ pub struct VideoGrant {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SipGrant {
-    /// Administers trunks and rules.
+    /// May administer SIP trunks and dispatch rules.
     #[serde(skip_serializing_if = "is_false")]
     pub admin: bool,
     /// May make calls.
@@ -119,54 +119,54 @@ pub struct ObservabilityGrant {
     pub write: bool,
 }
 
-/// The `roomConfig` claim. It is kept as it came, for a refreshed token.
+/// The `roomConfig` claim. It preserves the original JSON for refreshed tokens.
 #[derive(Clone, PartialEq, Debug)]
 pub struct RoomConfigClaim {
-    given: serde_json::Value,
-    known: RoomConfiguration,
-    /// Its list `webhooks`, which LiveKit's `RoomConfiguration` does not have.
+    raw: serde_json::Value,
+    parsed: RoomConfiguration,
+    /// The claim's `webhooks` list, an extension to LiveKit's `RoomConfiguration`.
     pub webhooks: BTreeSet<Webhook>,
 }
 
 impl RoomConfigClaim {
-    /// What this version knows of it.
+    /// Returns the parsed configuration, without unknown fields.
     #[must_use]
-    pub fn known(&self) -> &RoomConfiguration {
-        &self.known
+    pub fn parsed(&self) -> &RoomConfiguration {
+        &self.parsed
     }
 }
 
 impl Serialize for RoomConfigClaim {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.given.serialize(serializer)
+        self.raw.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for RoomConfigClaim {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let given = serde_json::Value::deserialize(deserializer)?;
-        let known = json::from_value(given.clone()).map_err(serde::de::Error::custom)?;
+        let raw = serde_json::Value::deserialize(deserializer)?;
+        let parsed = json::from_value(raw.clone()).map_err(serde::de::Error::custom)?;
         let listed: Option<Vec<WebhookConfig>> =
-            Deserialize::deserialize(&given["webhooks"]).map_err(serde::de::Error::custom)?;
+            Deserialize::deserialize(&raw["webhooks"]).map_err(serde::de::Error::custom)?;
         let webhooks: Result<_, _> = listed
             .into_iter()
             .flatten()
             .map(Webhook::try_from)
             .collect();
         Ok(Self {
-            given,
-            known,
+            raw,
+            parsed,
             webhooks: webhooks.map_err(serde::de::Error::custom)?,
         })
     }
 }
 
-/// Seconds as an integer or, as some libraries write them, with a fraction.
+/// Deserializes Unix seconds. Truncates fractions, which some JWT libraries write.
 pub(super) fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     Ok(Option::<f64>::deserialize(deserializer)?.map(|seconds| seconds.max(0.0) as u64))
 }
 
-/// Token texts of `livekit.ParticipantInfo.Kind`.
+/// The values of the `kind` claim, with their `livekit.ParticipantInfo.Kind` numbers.
 pub(super) const KINDS: [(&str, i32); 7] = [
     ("standard", 0),
     ("ingress", 1),
@@ -177,13 +177,13 @@ pub(super) const KINDS: [(&str, i32); 7] = [
     ("bridge", 8),
 ];
 
-/// `livekit.ParticipantInfo.KindDetail` from its text.
+/// Parses a name into its `livekit.ParticipantInfo.KindDetail` number.
 pub(super) fn kind_detail(text: &str) -> Option<i32> {
     livekit_protocol::participant_info::KindDetail::from_str_name(&text.to_ascii_uppercase())
         .map(|detail| detail as i32)
 }
 
-/// A source from its text in a token: `camera`, `screen_share`, …
+/// Parses a track source name, such as `camera` or `screen_share`.
 pub(super) fn source(text: &str) -> Option<Source> {
     [
         Source::Unknown,
@@ -196,7 +196,7 @@ pub(super) fn source(text: &str) -> Option<Source> {
     .find(|source| source_name(*source).eq_ignore_ascii_case(text))
 }
 
-/// Text of a source in a token.
+/// Returns the name of a track source in tokens.
 pub(super) fn source_name(source: Source) -> &'static str {
     match source {
         Source::Unknown => "unknown",

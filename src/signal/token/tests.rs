@@ -1,4 +1,4 @@
-//! Tokens, good and bad.
+//! Tests of valid and invalid access tokens.
 
 use super::*;
 use flotilla_model::track::Source;
@@ -32,7 +32,7 @@ fn signed(claims: Claims) -> String {
     create(claims, "devkey", "secret").expect("signed")
 }
 
-/// A token with any payload, properly signed.
+/// Returns a correctly signed token with an arbitrary header and payload.
 fn signed_json(header: &str, payload: &str) -> String {
     let message = format!(
         "{}.{}",
@@ -47,7 +47,7 @@ fn signed_json(header: &str, payload: &str) -> String {
 const HEADER: &str = r#"{"alg":"HS256","typ":"JWT"}"#;
 
 #[test]
-fn what_was_signed_is_read_with_the_key_it_names() {
+fn token_is_verified_with_its_issuers_key() {
     let read = verify(&signed(claims()), &keys(), NOW).expect("valid");
     assert_eq!(
         read,
@@ -61,8 +61,8 @@ fn what_was_signed_is_read_with_the_key_it_names() {
 }
 
 #[test]
-fn a_token_of_another_library_is_read() {
-    // PyJWT, as the Python server SDK uses it.
+fn token_encoded_by_pyjwt_is_accepted() {
+    // The header and payload come from PyJWT, which the Python server SDK uses.
     let token = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJpc3MiOiJkZXZrZXkiLCJleHAiOjIwMDAwMDAwMDAsInN1YiI6ImFsaWNlIn0.";
     let message = token.trim_end_matches('.');
     let key = EncodingKey::from_secret(b"secret");
@@ -99,7 +99,7 @@ fn bad_tokens_are_refused_with_a_reason() {
             TokenError::Algorithm,
         ),
         (
-            &signed_json(HEADER, r#"{"iss":"nobody","exp":2000000000}"#),
+            &signed_json(HEADER, r#"{"iss":"unknown","exp":2000000000}"#),
             TokenError::UnknownKey,
         ),
         (
@@ -117,7 +117,7 @@ fn bad_tokens_are_refused_with_a_reason() {
 }
 
 #[test]
-fn times_hold_within_a_minute() {
+fn validity_period_has_one_minute_of_leeway() {
     let at = |seconds: i64| UnixMillis((NOW.0 as i64 + seconds * 1000) as u64);
     let token = signed(claims());
     assert!(verify(&token, &keys(), at(70)).is_ok());
@@ -130,7 +130,7 @@ fn times_hold_within_a_minute() {
 }
 
 #[test]
-fn every_grant_is_read_and_written_by_livekits_name() {
+fn all_grants_round_trip_with_livekit_names() {
     let json = serde_json::json!({
         "iss": "devkey", "sub": "alice", "exp": 2_000_000_000u64, "nbf": 1_600_000_000.5,
         "name": "Alice", "kind": "agent", "kindDetails": ["CLOUD_AGENT", "unknown"],
@@ -167,9 +167,9 @@ fn every_grant_is_read_and_written_by_livekits_name() {
     assert!(read.administers("r") && !read.administers("s"));
 }
 
-/// Claims as SDKs write them, newer and older ones.
+/// Covers the claims that older and newer SDKs write.
 #[test]
-fn claims_of_other_versions_are_understood() {
+fn claims_with_unknown_or_null_fields_are_accepted() {
     let read = |claims: serde_json::Value| {
         let mut all = serde_json::json!({
             "iss": "devkey", "sub": "alice", "exp": 2_000_000_000u64,
@@ -196,11 +196,11 @@ fn claims_of_other_versions_are_understood() {
         }),
         serde_json::json!({"departure_timeout": 61, "max_participants": 9, "metadata": "m"}),
     ] {
-        let known = read(serde_json::json!({ "roomConfig": config })).expect("valid");
-        let known = known.expect("a configuration");
-        let known = known.known();
-        assert_eq!((known.departure_timeout, known.max_participants), (61, 9));
-        assert_eq!(known.metadata, "m");
+        let parsed = read(serde_json::json!({ "roomConfig": config })).expect("valid");
+        let parsed = parsed.expect("a configuration");
+        let parsed = parsed.parsed();
+        assert_eq!((parsed.departure_timeout, parsed.max_participants), (61, 9));
+        assert_eq!(parsed.metadata, "m");
     }
     for claims in [
         serde_json::json!({
@@ -231,7 +231,7 @@ fn absent_grants_have_livekits_defaults() {
 }
 
 #[test]
-fn a_changed_permission_survives_the_token() {
+fn updated_permission_round_trips_through_a_token() {
     let mut permission = claims().permission();
     permission.can_publish = false;
     permission.can_publish_sources.insert(Source::Microphone);
@@ -242,7 +242,7 @@ fn a_changed_permission_survives_the_token() {
 }
 
 #[test]
-fn joining_takes_a_grant_a_room_and_an_identity() {
+fn joining_requires_a_grant_a_room_and_an_identity() {
     assert_eq!(claims().joinable_room(None), Ok("room"));
     assert_eq!(claims().joinable_room(Some("room")), Ok("room"));
     assert_eq!(claims().joinable_room(Some("")), Ok("room"));
@@ -268,19 +268,19 @@ fn joining_takes_a_grant_a_room_and_an_identity() {
 }
 
 #[test]
-fn secrets_are_not_shown() {
+fn debug_output_omits_secrets() {
     assert_eq!(format!("{:?}", keys()), r#"["devkey", "other"]"#);
 }
 
 proptest! {
     #[test]
-    fn any_text_is_read_or_refused(text in "\\PC{0,120}", parts in "[A-Za-z0-9_-]{0,60}\\.[A-Za-z0-9_-]{0,60}\\.[A-Za-z0-9_-]{0,60}") {
+    fn arbitrary_text_is_rejected_as_a_token(text in "\\PC{0,120}", parts in "[A-Za-z0-9_-]{0,60}\\.[A-Za-z0-9_-]{0,60}\\.[A-Za-z0-9_-]{0,60}") {
         prop_assert!(verify(&text, &keys(), NOW).is_err());
         prop_assert!(verify(&parts, &keys(), NOW).is_err());
     }
 
     #[test]
-    fn any_signed_payload_is_read_or_refused(payload in "\\PC{0,120}") {
+    fn verifying_arbitrary_signed_payloads_never_panics(payload in "\\PC{0,120}") {
         let _ = verify(&signed_json(HEADER, &payload), &keys(), NOW);
     }
 }

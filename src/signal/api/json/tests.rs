@@ -1,4 +1,4 @@
-//! Our tables against the generated code, and what LiveKit's clients write.
+//! Tests the JSON codec against the generated serde code and the output of LiveKit's clients.
 
 use livekit_protocol as proto;
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ fn parsed<T: Described>(value: &Value) -> Result<T, JsonError> {
 }
 
 #[test]
-fn zero_values_are_written_under_the_names_of_the_proto_files() {
+fn default_values_are_written_with_snake_case_names() {
     assert_eq!(
         written(&proto::Room::default()),
         json!({
@@ -37,7 +37,7 @@ fn zero_values_are_written_under_the_names_of_the_proto_files() {
 }
 
 #[test]
-fn an_enum_number_without_a_name_stays_a_number() {
+fn unknown_enum_number_round_trips_as_a_number() {
     let info = proto::ParticipantInfo {
         kind: 99,
         capabilities: vec![1, 99],
@@ -49,7 +49,7 @@ fn an_enum_number_without_a_name_stays_a_number() {
     assert_eq!(parsed(&value), Ok(info));
 }
 
-/// With a value in every field, and none of them zero.
+/// Returns a participant with a non-default value in every field.
 #[expect(deprecated, reason = "older clients read the deprecated fields")]
 fn participant() -> proto::ParticipantInfo {
     let version = proto::TimedVersion {
@@ -176,8 +176,8 @@ fn room() -> proto::Room {
     }
 }
 
-/// The generated code reads what we write, and we read what it writes.
-fn agrees<T>(message: T)
+/// Asserts that this codec and the generated serde code read each other's output.
+fn assert_compatible<T>(message: T)
 where
     T: Described + Clone + PartialEq + std::fmt::Debug + serde::Serialize + DeserializeOwned,
 {
@@ -190,10 +190,10 @@ where
 }
 
 #[test]
-fn numbers_and_types_are_those_of_the_generated_code() {
-    agrees(room());
-    agrees(participant());
-    agrees(proto::CreateRoomRequest {
+fn json_is_compatible_with_the_generated_serde_code() {
+    assert_compatible(room());
+    assert_compatible(participant());
+    assert_compatible(proto::CreateRoomRequest {
         name: "n".into(),
         room_preset: "p".into(),
         empty_timeout: 1,
@@ -207,7 +207,7 @@ fn numbers_and_types_are_those_of_the_generated_code() {
         sync_streams: true,
         ..proto::CreateRoomRequest::default()
     });
-    agrees(proto::RoomConfiguration {
+    assert_compatible(proto::RoomConfiguration {
         name: "n".into(),
         empty_timeout: 1,
         departure_timeout: 2,
@@ -219,18 +219,18 @@ fn numbers_and_types_are_those_of_the_generated_code() {
         tags: [("a".into(), "b".into())].into(),
         ..proto::RoomConfiguration::default()
     });
-    agrees(proto::RoomParticipantIdentity {
+    assert_compatible(proto::RoomParticipantIdentity {
         room: "r".into(),
         identity: "i".into(),
         revoke_token_ts: 1 << 60,
     });
-    agrees(proto::MuteRoomTrackRequest {
+    assert_compatible(proto::MuteRoomTrackRequest {
         room: "r".into(),
         identity: "i".into(),
         track_sid: "TR".into(),
         muted: true,
     });
-    agrees(proto::UpdateParticipantRequest {
+    assert_compatible(proto::UpdateParticipantRequest {
         room: "r".into(),
         identity: "i".into(),
         metadata: "m".into(),
@@ -238,7 +238,7 @@ fn numbers_and_types_are_those_of_the_generated_code() {
         name: "n".into(),
         attributes: [("a".into(), "b".into())].into(),
     });
-    agrees(proto::UpdateSubscriptionsRequest {
+    assert_compatible(proto::UpdateSubscriptionsRequest {
         room: "r".into(),
         identity: "i".into(),
         track_sids: vec!["TR".into()],
@@ -249,7 +249,7 @@ fn numbers_and_types_are_those_of_the_generated_code() {
         }],
     });
     #[expect(deprecated, reason = "older clients name sids")]
-    agrees(proto::SendDataRequest {
+    assert_compatible(proto::SendDataRequest {
         room: "r".into(),
         data: vec![0xff, 0xfe, 0xfd, 0xfc],
         kind: 1,
@@ -258,18 +258,18 @@ fn numbers_and_types_are_those_of_the_generated_code() {
         topic: Some(String::new()),
         nonce: vec![7; 16],
     });
-    agrees(proto::UpdateRoomMetadataRequest {
+    assert_compatible(proto::UpdateRoomMetadataRequest {
         room: "r".into(),
         metadata: "m".into(),
     });
-    agrees(proto::ListRoomsRequest {
+    assert_compatible(proto::ListRoomsRequest {
         names: vec!["a".into(), "b".into()],
     });
-    agrees(proto::DeleteRoomRequest { room: "r".into() });
-    agrees(proto::ListParticipantsRequest { room: "r".into() });
+    assert_compatible(proto::DeleteRoomRequest { room: "r".into() });
+    assert_compatible(proto::ListParticipantsRequest { room: "r".into() });
 }
 
-/// Learns the names of a message's fields from its generated code.
+/// A deserializer that captures the field names of a generated message.
 struct Names;
 
 #[derive(Debug)]
@@ -311,7 +311,7 @@ impl<'de> de::Deserializer<'de> for Names {
     }
 }
 
-fn lacks<T: DeserializeOwned>() -> Vec<&'static str> {
+fn missing_fields<T: DeserializeOwned>() -> Vec<&'static str> {
     let Err(Listed(names)) = T::deserialize(Names) else {
         panic!("a message is a struct");
     };
@@ -330,26 +330,26 @@ fn lacks<T: DeserializeOwned>() -> Vec<&'static str> {
     names.into_iter().filter(is_missing).collect()
 }
 
-/// Fails when a new version of `livekit-protocol` has a field that responses would lack.
+/// Fails if a generated response type has a field that its descriptor lacks.
 #[test]
-fn no_field_of_a_response_is_missing() {
+fn descriptors_cover_every_response_field() {
     let none: [&str; 0] = [];
-    assert_eq!(lacks::<proto::Room>(), none);
-    assert_eq!(lacks::<proto::Codec>(), none);
-    assert_eq!(lacks::<proto::TimedVersion>(), none);
-    assert_eq!(lacks::<proto::ListRoomsResponse>(), none);
-    assert_eq!(lacks::<proto::ListParticipantsResponse>(), none);
-    assert_eq!(lacks::<proto::MuteRoomTrackResponse>(), none);
-    assert_eq!(lacks::<proto::ParticipantInfo>(), none);
-    assert_eq!(lacks::<proto::ParticipantPermission>(), none);
-    assert_eq!(lacks::<proto::TrackInfo>(), none);
-    assert_eq!(lacks::<proto::SimulcastCodecInfo>(), none);
-    assert_eq!(lacks::<proto::VideoLayer>(), none);
-    assert_eq!(lacks::<proto::DataTrackInfo>(), none);
+    assert_eq!(missing_fields::<proto::Room>(), none);
+    assert_eq!(missing_fields::<proto::Codec>(), none);
+    assert_eq!(missing_fields::<proto::TimedVersion>(), none);
+    assert_eq!(missing_fields::<proto::ListRoomsResponse>(), none);
+    assert_eq!(missing_fields::<proto::ListParticipantsResponse>(), none);
+    assert_eq!(missing_fields::<proto::MuteRoomTrackResponse>(), none);
+    assert_eq!(missing_fields::<proto::ParticipantInfo>(), none);
+    assert_eq!(missing_fields::<proto::ParticipantPermission>(), none);
+    assert_eq!(missing_fields::<proto::TrackInfo>(), none);
+    assert_eq!(missing_fields::<proto::SimulcastCodecInfo>(), none);
+    assert_eq!(missing_fields::<proto::VideoLayer>(), none);
+    assert_eq!(missing_fields::<proto::DataTrackInfo>(), none);
 }
 
 #[test]
-fn both_spellings_and_every_form_of_a_value_are_read() {
+fn decoder_accepts_both_name_styles_and_all_value_forms() {
     let create = |body| parsed::<proto::CreateRoomRequest>(&body);
     let named = |empty_timeout| {
         Ok(proto::CreateRoomRequest {
@@ -394,7 +394,7 @@ fn both_spellings_and_every_form_of_a_value_are_read() {
 }
 
 #[test]
-fn values_of_the_wrong_type_are_refused_by_name() {
+fn type_errors_name_the_field() {
     for (body, field) in [
         (json!({"name": 5}), "name"),
         (json!({"name": ["r"]}), "name"),
@@ -464,7 +464,7 @@ fn descriptors_come_from_the_pinned_protocol_version() {
 
 proptest! {
     #[test]
-    fn any_text_is_read_or_refused(text in "\\PC{0,200}", field in "[a-z_]{0,12}") {
+    fn decoding_arbitrary_text_never_panics(text in "\\PC{0,200}", field in "[a-z_]{0,12}") {
         let _ = read::<proto::UpdateParticipantRequest>(text.as_bytes());
         let body = json!({ field: text });
         let _ = parsed::<proto::SendDataRequest>(&body);
@@ -472,7 +472,7 @@ proptest! {
     }
 
     #[test]
-    fn any_message_is_written(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_messages_encode_as_valid_json(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(message) = proto::ParticipantInfo::decode(bytes.as_slice()) {
             let text = write(&message);
             prop_assert!(serde_json::from_slice::<Value>(&text).is_ok());
