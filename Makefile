@@ -7,7 +7,7 @@ SHELL := /bin/bash
 
 VENV := tests/interop/.venv
 PYTEST := $(VENV)/bin/python -m pytest -ra -p no:cacheprovider
-PAGE := src/node/page/dist/index.html
+PAGE := src/console/dist/index.html
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 # The newest that `go install` takes: later ones replace modules by forks that not every module proxy has.
 LIVEKIT := v1.13.5
@@ -121,7 +121,7 @@ abuse-smoke: setup build ## the same with short attacks; two minutes, root neede
 	$(TARGET)/debug/chaos abuse --seconds 5 --reports artifacts/abuse-smoke $(ABUSE_ARGS)
 
 chaos-broken: setup build ## three programs with planted defects, each of which must be found, root needed
-	cargo build --workspace --bin flotilla --features flotilla-node/planted-bugs
+	cargo build --workspace --bin flotilla --features flotilla-cli/planted-bugs
 	cp $(TARGET)/debug/flotilla $(TARGET)/debug/flotilla-broken
 	cargo build --workspace --bin flotilla
 	FLOTILLA_BIN=$(abspath $(TARGET))/debug/flotilla-broken $(TARGET)/debug/chaos broken $(CHAOS_ARGS)
@@ -133,7 +133,7 @@ lint: page ## the same without the layers, which `make test` checks too
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --workspace --no-deps --quiet
-	cd src/node/page && npx --no-install tsc --noEmit
+	cd src/console && npx --no-install tsc --noEmit
 
 fix: ## formats and applies the lints' suggestions
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
@@ -151,7 +151,7 @@ bench: setup page ## commits beside etcd, packets beside LiveKit's server and an
 	$(if $(OLD),tests/bench/builds.sh $(OLD))
 
 package: page ## a small archive with the program, for machines without Rust
-	cargo build --release --package flotilla-node --bin flotilla
+	cargo build --release --package flotilla-cli --bin flotilla
 	tests/package.sh $(TARGET)
 
 # The binaries that tests start, with the features that `cargo test --workspace` gives them: naming a
@@ -161,12 +161,12 @@ build: page
 
 # `flotilla` alone, without what only tests need.
 program: page
-	cargo build --package flotilla-node --bin flotilla
+	cargo build --package flotilla-cli --bin flotilla
 
 page: $(PAGE) ## the demo page, built with vite
 
-$(PAGE): $(wildcard src/node/page/src/*) src/node/page/index.html src/node/page/package-lock.json
-	cd src/node/page && npm ci --silent && npm run --silent build
+$(PAGE): $(wildcard src/console/src/*) src/console/index.html src/console/package-lock.json
+	cd src/console && npm ci --silent && npm run --silent build
 
 setup: ## installs what the tests need, from the package registries
 	tests/setup.sh

@@ -68,8 +68,33 @@ const LAYERS: &[Layer] = &[
         pure: false,
     },
     Layer {
+        folder: "src/net",
+        ours: &["flotilla-media"],
+        outside: Outside::Not(&["openraft", "sled", "webrtc"]),
+        pure: false,
+    },
+    Layer {
+        folder: "src/config",
+        ours: &[
+            "flotilla-net",
+            "flotilla-model",
+            "flotilla-signal",
+            "flotilla-media",
+        ],
+        outside: Outside::Not(&["openraft", "sled", "webrtc"]),
+        pure: false,
+    },
+    Layer {
+        folder: "src/cli",
+        ours: &["flotilla-config", "flotilla-node", "flotilla-signal"],
+        outside: Outside::Not(&["openraft", "sled", "webrtc"]),
+        pure: false,
+    },
+    Layer {
         folder: "src/node",
         ours: &[
+            "flotilla-config",
+            "flotilla-net",
             "flotilla-model",
             "flotilla-control",
             "flotilla-signal",
@@ -134,7 +159,7 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
                 .into_owned();
             if path.is_dir() {
                 let nested_crate = path.join("Cargo.toml").exists();
-                if !nested_crate && !["node_modules", "target", "page", ".venv"].contains(&&*name) {
+                if !nested_crate && !["node_modules", "target", ".venv"].contains(&&*name) {
                     open.push(path);
                 }
             } else if name.ends_with(".rs") {
@@ -223,7 +248,10 @@ fn every_file_says_what_it_is() {
         "src/control",
         "src/signal",
         "src/media",
+        "src/net",
+        "src/config",
         "src/node",
+        "src/cli",
         "storage",
         "raft",
         "tests",

@@ -5,15 +5,14 @@ pub mod regions;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use flotilla_model::State;
 use flotilla_model::apply::Applied;
 use flotilla_model::command::{Command, Entry, Rehome, Rejection};
 use flotilla_model::event::Event;
-use flotilla_model::fixture;
 use flotilla_model::id::{BootId, Epoch, NodeId, RequestId, UnixMillis};
+use flotilla_model::{State, fixture};
 
-use crate::judge::View;
-use crate::sign::{Ailment, SignBook};
+use crate::liveness::detector::View;
+use crate::liveness::table::{Ailment, SignBook};
 
 /// What a node knows of a cluster that node 1 leads.
 pub fn view<'a>(

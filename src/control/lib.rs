@@ -3,21 +3,15 @@
 //! Each decider takes the time and the facts as arguments, and returns actions. `flotilla-node` runs
 //! them with real clocks and sockets, the simulator with virtual ones.
 
-pub mod addresses;
-mod delay;
 pub mod detours;
 pub mod drain;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
-pub mod guard;
-pub mod health;
-pub mod judge;
-pub mod lease;
+pub mod floating_ip;
+pub mod liveness;
 pub mod mirror;
 pub mod nearest;
 pub mod orphans;
 pub mod rebalance;
 pub mod regions;
-pub mod sign;
-pub mod verdict;
 pub mod webhooks;

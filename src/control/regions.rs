@@ -2,7 +2,7 @@
 //!
 //! Each leader reports which regions it does not hear, and reports travel with the exports. A region
 //! is lost when a majority of all regions reports it. No call waits for that verdict: it only tells
-//! where new clients should go. `node/regions/lead.rs` runs this.
+//! where new clients should go. `node/control/regions.rs` runs this.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -24,9 +24,15 @@ fn main() -> Outcome {
     embed_page(&out)
 }
 
-/// Writes a table of the files in `page/dist`; an empty one if the page has not been built.
+/// Writes a table of the files in `src/console/dist`; an empty one if the page has not been built.
 fn embed_page(out: &Path) -> Outcome {
-    let dist = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("page/dist");
+    let dist = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../console/dist");
+    // Cargo reruns this script on every build while a watched path is missing or newer than the last run.
+    // A read-only source tree only costs those reruns, so errors are ignored.
+    if std::fs::create_dir(&dist).is_ok() {
+        let _ = std::fs::File::open(&dist)
+            .and_then(|folder| folder.set_modified(std::time::UNIX_EPOCH));
+    }
     println!("cargo::rerun-if-changed={}", dist.display());
     let mut files = Vec::new();
     if dist.is_dir() {

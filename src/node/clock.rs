@@ -1,6 +1,6 @@
 //! The wall clock, for whatever is compared between nodes or shown to people. Waits use `Instant`.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Milliseconds since the Unix epoch.
 #[must_use]
@@ -20,4 +20,12 @@ pub async fn wait_until(limit: Duration, holds: impl Fn() -> bool) -> bool {
         }
     };
     tokio::time::timeout(limit, polled).await.is_ok()
+}
+
+/// Returns at this time; never, if there is none.
+pub(crate) async fn sleep_until(wake: Option<Instant>) {
+    match wake {
+        Some(wake) => tokio::time::sleep_until(wake.into()).await,
+        None => std::future::pending().await,
+    }
 }

@@ -11,33 +11,32 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_control::sign::is_idle;
+use flotilla_control::liveness::table::is_idle;
 use flotilla_model::State;
 use flotilla_model::event::Event;
 use flotilla_model::id::{BootId, NodeId};
-use flotilla_raft::FeedError;
-use flotilla_raft::Group;
+use flotilla_raft::{FeedError, Group};
 use tokio::sync::mpsc;
 use tracing::{debug, info, warn};
 
+use crate::clock::sleep_until;
 use crate::hub::Hub;
 use crate::mesh::Mesh;
-use crate::session::sleep_until;
 use crate::shard::{ShardEvent, Shards};
 use crate::telemetry::Metrics;
 
-pub mod addresses;
+pub mod detector;
 pub mod detours;
 pub mod drain;
-pub mod failure;
 pub mod fence;
+pub mod floating_ip;
 pub mod health;
 pub mod orphans;
 pub mod rebalance;
 pub mod reconcile;
+pub mod regions;
 pub mod register;
 pub mod takeovers;
-pub mod webhooks;
 
 use health::Outcomes;
 use reconcile::{Reconciler, ShardOrder};

@@ -16,14 +16,13 @@ use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, Trac
 use flotilla_raft::Change;
 use flotilla_signal::api::rpc::caller_of;
 use flotilla_signal::data::DataOut;
-
 use tokio::sync::{Notify, oneshot};
 
 use crate::clock::wall_clock_ms;
+use crate::inbox::{Inbox, Message};
 use crate::mesh::{Body, Claims, Inbound, Mesh, proto};
 use crate::receipt::Pending;
 use crate::session::handover::Checkpoints;
-use crate::session::inbox::{Inbox, Message};
 use crate::session::lending::Lending;
 use crate::session::unmissed::Unmissed;
 use crate::telemetry::Metrics;

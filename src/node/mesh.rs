@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use flotilla_control::sign::Finding;
+use flotilla_control::liveness::table::Finding;
 use flotilla_media::backlog::Share;
 use flotilla_model::cluster::Formats;
 use flotilla_model::id::{BootId, NodeId};
@@ -20,23 +20,22 @@ use flotilla_raft::{Channels, Tunnel};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-use queue::{Posted, Queue};
-
 use crate::receipt::Receipt;
 use crate::telemetry::Metrics;
+use queue::{Posted, Queue};
 
 mod convert;
 pub mod enroll;
 mod link;
-mod looks;
-mod pulse;
+mod ping;
 mod queue;
 mod service;
+mod ticker;
 mod tunnel;
 
-pub use looks::Looks;
-pub use pulse::{Ailing, Signs};
+pub use ping::{Ailing, Signs};
 pub use service::{Claims, MeshService, ServiceConfig, crash};
+pub use ticker::Looks;
 
 /// Generated from `proto/mesh.proto`.
 #[expect(missing_docs, reason = "generated code")]
@@ -290,7 +289,7 @@ impl Mesh {
             .run(),
         );
         signs.insert(node);
-        let pulse = pulse::PulseTask {
+        let pulse = ping::PulseTask {
             own: self.shared.own.clone(),
             node,
             address: address.to_owned(),
@@ -380,7 +379,7 @@ impl Mesh {
             within_ms: millis(within),
             bound_ms: millis(self.bound_of(node)),
         };
-        pulse::inquire(&self.shared.channels, &address, request).await
+        ping::inquire(&self.shared.channels, &address, request).await
     }
 
     /// Connections to `node` go by way of `via` from now on, or directly again: those that are open

@@ -27,9 +27,8 @@ use tracing::warn;
 use crate::clock::wait_until;
 use crate::mesh::proto::regions_client::RegionsClient;
 use crate::mesh::{Mesh, proto};
-use crate::session::new_request;
+use crate::proposal::new_request;
 
-pub mod lead;
 pub mod service;
 
 /// Longest wait for a region that a call can do without.

@@ -12,21 +12,18 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use flotilla_config::Config;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::{BootId, NodeId};
-use flotilla_raft::Group;
-use flotilla_raft::{Channels, ChannelsConfig, Lane, Tls};
-use flotilla_raft::{GroupConfig, GroupId};
+use flotilla_raft::{Channels, ChannelsConfig, Group, GroupConfig, GroupId, Lane, Tls};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
-use crate::config::Config;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
-use crate::mesh::Mesh;
-use crate::mesh::enroll::{self};
 use crate::mesh::proto::FoundRequest;
+use crate::mesh::{Mesh, enroll};
 use crate::regions;
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
@@ -34,7 +31,7 @@ use crate::telemetry::Metrics;
 mod addresses;
 mod api;
 mod client_ports;
-mod clients;
+mod client_runtime;
 mod media;
 mod member;
 mod membership;
@@ -44,7 +41,7 @@ mod stop;
 
 use addresses::Addresses;
 use api::Api;
-use clients::ClientRuntime;
+use client_runtime::ClientRuntime;
 use media::Media;
 use member::Member;
 use membership::{enroll_request, pem, seeds_in_region};
@@ -328,7 +325,7 @@ fn offline_address(config: &Config) -> anyhow::Result<String> {
             .node_ips
             .first()
             .copied()
-            .or_else(|| crate::interfaces::addresses().first().copied())
+            .or_else(|| flotilla_net::interfaces::addresses().first().copied())
             .context("this host has no usable address: set cluster.advertise")?
     } else {
         bind.ip()

@@ -26,8 +26,8 @@ use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::Event;
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
-use flotilla_raft::Change;
-use flotilla_raft::{Group, ProposeError, ReadError};
+use flotilla_net::floating_ip::Moving;
+use flotilla_raft::{Change, Group, ProposeError, ReadError};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::media as signal_media;
@@ -43,26 +43,24 @@ use tokio::sync::oneshot;
 use tracing::{Instrument as _, debug, error, info, trace, warn};
 
 use crate::budget::{self, WriteBudget, WriteRates};
-use crate::clock::wall_clock_ms;
+use crate::clock::{sleep_until, wall_clock_ms};
 use crate::control::takeovers::Takeovers;
 use crate::hub::Hub;
-use crate::moving::Moving;
 use crate::peers::{self, SessionKey, Transports};
+use crate::proposal::new_request;
 use crate::receipt::{Pending, Receipt};
 use crate::regions::Remote;
 use crate::shard::{Order, ShardHandle, Shards};
 use crate::telemetry::{Metrics, protocol_label};
 
-pub mod connection;
 pub mod handover;
-pub mod inbox;
 pub mod lending;
 mod takeover;
 pub mod unmissed;
 
-use connection::Connection;
+use crate::inbox::connection::Connection;
+use crate::inbox::{Inbox, Message, Outlet};
 use handover::Vault;
-use inbox::{Inbox, Message, Outlet};
 use unmissed::Kept;
 
 /// Longest time between an accepted join and the WebSocket being there.
@@ -771,14 +769,6 @@ async fn finish<T>(under_way: &mut Option<Pin<Box<dyn Future<Output = T> + Send>
     }
 }
 
-/// Returns at this time; never, if there is none.
-pub(crate) async fn sleep_until(wake: Option<Instant>) {
-    match wake {
-        Some(wake) => tokio::time::sleep_until(wake.into()).await,
-        None => std::future::pending().await,
-    }
-}
-
 /// The receipt of a message that the engine has numbered; `None` if it does not wait for one.
 fn receipt_of(shard: &ShardHandle, peer: PeerId, number: u64) -> Option<Receipt> {
     if number == 0 {
@@ -797,10 +787,4 @@ fn variant(value: &impl fmt::Debug) -> String {
     let text = format!("{value:?}");
     let text = text.strip_prefix("Some(").unwrap_or(&text);
     text.split(['(', ' ']).next().unwrap_or_default().to_owned()
-}
-
-/// A request id from the system's randomness.
-#[must_use]
-pub fn new_request() -> RequestId {
-    RequestId(rand::random())
 }

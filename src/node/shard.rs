@@ -14,33 +14,36 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use flotilla_control::lease::Lease;
+use flotilla_control::liveness::lease::Lease;
 use flotilla_media::command::{Channel, Command, Continuation};
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats};
 use flotilla_media::event::Event;
 use flotilla_media::path::{ConnectionId, Local, Path, PathKind};
 use flotilla_media::peer::ice::Candidate;
 use flotilla_model::id::{NodeId, ParticipantSid, TrackSid};
+use flotilla_net::priority;
+use flotilla_net::udp::{Socket, Waker};
 use flotilla_signal::media::Target;
 use rand::RngCore as _;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
+use crate::inbox::{Inbox, Message, Standing};
 use crate::peers::{self, SessionKey};
-use crate::priority;
-use crate::session::inbox::{Inbox, Message, Standing};
 use crate::telemetry::Metrics;
 use crate::telemetry::media::Exported;
-use crate::udp::{Socket, Waker};
 
+pub mod closed;
 pub mod connection;
 mod connections;
-mod lapsed;
+mod fenced;
+pub mod paths;
 mod reports;
+pub mod turn;
 
 use connection::Connection;
 use connections::Connections;
-use lapsed::{Lapsed, STOPPED, lateness};
+use fenced::{Lapsed, STOPPED, lateness};
 use reports::Reports;
 
 /// Orders waiting for the thread. When the queue is full the sender waits (sessions, reconciler) or

@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
+use flotilla_config::Config;
 use flotilla_model::id::NodeId;
+use flotilla_net::tcp::PortMetrics;
 use prometheus::core::{MetricVec, MetricVecBuilder};
 use prometheus::{
     Encoder as _, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
@@ -15,16 +17,14 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::config::Config;
-
-mod lines;
+mod escape;
+mod rate_limit;
 pub mod media;
 mod regions;
-mod repeats;
 pub mod services;
 
-use lines::Lines;
-use repeats::Repeats;
+use escape::Lines;
+use rate_limit::Repeats;
 
 /// Libraries that log per message or per client what is no news to an operator.
 const QUIET: [(&str, &str); 3] = [
@@ -72,7 +72,7 @@ pub fn start_logging(level: &str, json: bool) -> anyhow::Result<()> {
     let reporting = std::thread::Builder::new().name("log".into());
     reporting.spawn(move || {
         loop {
-            std::thread::sleep(repeats::INTERVAL);
+            std::thread::sleep(rate_limit::INTERVAL);
             repeats.report();
         }
     })?;
@@ -261,6 +261,17 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    /// The counters that TCP ports update.
+    #[must_use]
+    pub fn for_ports(&self) -> Arc<PortMetrics> {
+        Arc::new(PortMetrics {
+            open: self.connections.0.clone(),
+            refused: self.connections_refused.0.clone(),
+            closed: self.connections_closed.0.clone(),
+            accept_errors: self.accept_errors.clone(),
+        })
+    }
+
     /// A fresh registry with the constant labels of a node.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-page=src/node/page/dist/index.html
+page=src/console/dist/index.html
 git -c advice.detachedHead=false clone --quiet . "$scratch/source"
 git -C "$scratch/source" checkout --quiet --detach "$(git rev-parse "${1:-HEAD}")"
 name=${1:-flotilla}
@@ -31,7 +31,7 @@ measure() {
 if grep -q '^program:' Makefile; then
   measure make --old-file=page program
 else
-  measure cargo build --package flotilla-node --bin flotilla
+  measure cargo build --package flotilla-cli --bin flotilla
 fi
 echo "| first build for \`make demo\` | $name | ${clock%.*} s | | 1 of 1 | |"
 
@@ -41,5 +41,5 @@ measure cargo test --package flotilla-media --lib
 echo "| edit one line in \`src/media\`, run its tests | $name | $clock s | | 1 of 1 | |"
 
 rm -rf "$CARGO_TARGET_DIR"
-measure cargo build --release --package flotilla-node --bin flotilla
+measure cargo build --release --package flotilla-cli --bin flotilla
 echo "| release binary, processor time | $name | $processor min | | 1 of 1 | |"

@@ -7,7 +7,7 @@
 //! rounds; prints operations per second, median and 99th percentile, and our ratio: the median over
 //! the rounds, and the round in which we did worst.
 
-#[path = "../../src/node/allocator.rs"]
+#[path = "../../src/cli/allocator.rs"]
 mod allocator;
 mod cluster;
 mod kv;

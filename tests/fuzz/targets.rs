@@ -13,13 +13,12 @@ use flotilla_media::takeover::snapshot::TransportSnapshot;
 use flotilla_media::{codec, peer, rtp};
 use flotilla_model::encoding;
 use flotilla_model::id::{BootId, Identity, NodeId, UnixMillis};
-use flotilla_signal::api::{ApiRequest, Format};
+use flotilla_signal::api::{ApiRequest, Format, self};
 use flotilla_signal::config::SessionConfig;
-use flotilla_signal::connect::Endpoint;
-use flotilla_signal::data;
+use flotilla_signal::connect::{Endpoint, self};
+use flotilla_signal::{data, wire};
 use flotilla_signal::id_source::IdSource;
-use flotilla_signal::token::{Claims, Keys, VideoGrant};
-use flotilla_signal::{api, connect, token, wire};
+use flotilla_signal::token::{Claims, Keys, VideoGrant, self};
 
 #[path = "targets/draw.rs"]
 mod draw;
@@ -68,7 +67,7 @@ pub(crate) const TARGETS: &[Target] = &[
     ("raft_wire", flotilla_raft::check_wire),
     ("configuration", node::configuration),
     ("mesh", node::mesh),
-    ("admin_page", flotilla_node::admin::check_page),
+    ("admin_page", flotilla_node::api::admin::check_page),
 ];
 
 /// The target of this name.

@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_control::guard::{Deed, Guard, WayBack, way_back};
-use flotilla_control::judge::{ASK_AGAIN, Judge, Step, View};
+use flotilla_control::liveness::detector::{ASK_AGAIN, Judge, Step, View};
+use flotilla_control::liveness::fence::{Deed, Guard, WayBack, way_back};
+use flotilla_control::liveness::table::{Ailment, Question, is_idle};
 use flotilla_control::orphans::Orphan;
-use flotilla_control::sign::{Ailment, Question, is_idle};
 use flotilla_model::State;
 use flotilla_model::cluster::{LossCause, Stint};
 use flotilla_model::command::Command;
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::LeaveReason;
-use flotilla_node::session::inbox::Message as Inward;
+use flotilla_node::inbox::Message as Inward;
 
 use crate::bug::Bug;
 use crate::message::Message;

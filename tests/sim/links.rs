@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use flotilla_control::sign::is_idle;
+use flotilla_control::liveness::table::is_idle;
 use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_node::hub::rooms::Outgoing;

@@ -65,7 +65,7 @@ pub enum Message {
         /// Number.
         id: u64,
         /// Finding.
-        finding: flotilla_control::sign::Finding,
+        finding: flotilla_control::liveness::table::Finding,
     },
     /// A mesh link is to be opened.
     Hello {

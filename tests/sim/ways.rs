@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_control::detours::{Peer, Step};
-use flotilla_control::sign::Finding;
+use flotilla_control::liveness::table::Finding;
 use flotilla_model::id::NodeId;
 
 use crate::message::Message;

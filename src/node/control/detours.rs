@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::detours::{CONFIRM_INTERVAL, Detours, Peer, Step};
-use flotilla_control::sign::Finding;
+use flotilla_control::liveness::table::Finding;
 use flotilla_media::command::Command;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::Group;

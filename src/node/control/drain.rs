@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::hub::Hub;
-use crate::session::inbox::Message;
-use crate::session::new_request;
+use crate::inbox::Message;
+use crate::proposal::new_request;
 /// Moves that wait for whoever carries them out. When it is full, picking waits.
 pub const MOVES_WAITING_MAX: usize = 256;
 

@@ -1,6 +1,6 @@
 //! Keeps this node's lease, and brings it back into service after it has lapsed.
 //!
-//! Drives [`flotilla_control::guard::Guard`]: looks at the signs at each answer and by a timer, and once a
+//! Drives [`flotilla_control::liveness::fence::Guard`]: looks at the signs at each answer and by a timer, and once a
 //! lapsed lease has contact again, reads the log, writes this node's record anew if others took it
 //! for lost, waits until sessions that belong elsewhere by now have ended, and only then serves again.
 
@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_control::guard::{self, Deed, Guard, GuardConfig};
-use flotilla_control::judge::View;
-use flotilla_control::lease::Lease;
+use flotilla_control::liveness::detector::View;
+use flotilla_control::liveness::fence::{self, Deed, Guard, GuardConfig};
+use flotilla_control::liveness::lease::Lease;
 use flotilla_model::cluster::Node;
 use flotilla_model::command::Command;
 use flotilla_raft::Group;
@@ -18,12 +18,12 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::{debug, error, info, warn};
 
-use super::failure::with_view;
+use super::detector::with_view;
 use super::register;
 use crate::hub::Hub;
+use crate::inbox::Message;
 use crate::mesh::{Ailing, Looks, Mesh};
-use crate::session::inbox::Message;
-use crate::session::new_request;
+use crate::proposal::new_request;
 use crate::telemetry::Metrics;
 
 /// How long sessions that belong elsewhere may take to end.
@@ -196,14 +196,14 @@ impl WayBack {
             }
         };
         let is_open = self.open.load(Ordering::Relaxed);
-        match guard::way_back(&state, self.record.id, self.record.boot, is_open) {
-            guard::WayBack::Serve => {
+        match fence::way_back(&state, self.record.id, self.record.boot, is_open) {
+            fence::WayBack::Serve => {
                 if !self.is_still_to_serve().await {
                     return false;
                 }
             }
-            guard::WayBack::Wait => return false,
-            guard::WayBack::Register => {
+            fence::WayBack::Wait => return false,
+            fence::WayBack::Register => {
                 if let Err(reason) = register::attempt(&self.group, &self.record).await {
                     debug!(%reason, "this node cannot return yet");
                     return false;
@@ -227,7 +227,7 @@ impl WayBack {
         }
         let is_open = self.open.load(Ordering::Relaxed);
         let state = self.group.state();
-        guard::way_back(&state, node, boot, is_open) == guard::WayBack::Serve
+        fence::way_back(&state, node, boot, is_open) == fence::WayBack::Serve
     }
 
     /// Sessions of participants that belong elsewhere by now must not send once the lease holds. Looks at the

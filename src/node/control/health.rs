@@ -1,13 +1,13 @@
 //! Collects the facts about this node's health, and passes the result to the mesh.
 //!
-//! [`flotilla_control::health`] decides.
+//! [`flotilla_control::liveness::health`] decides.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use flotilla_control::health::{Checkup, Vitals};
-use flotilla_control::sign::Ailment;
+use flotilla_control::liveness::health::{Checkup, Vitals};
+use flotilla_control::liveness::table::Ailment;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::{LeaveReason, ParticipantState};
@@ -111,7 +111,7 @@ pub async fn watch(group: Group, outcomes: Outcomes, ailing: Ailing) {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_control::health::JOINS_MIN;
+    use flotilla_control::liveness::health::JOINS_MIN;
 
     use super::*;
 

@@ -14,7 +14,7 @@ use flotilla_raft::beat::beat;
 use tracing::{debug, info, warn};
 
 use crate::hub::Hub;
-use crate::session::new_request;
+use crate::proposal::new_request;
 use crate::telemetry::Metrics;
 
 /// How often the participants at home here are looked at.

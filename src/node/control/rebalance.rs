@@ -10,7 +10,7 @@ use flotilla_raft::beat::beat;
 use tracing::info;
 
 use crate::hub::Hub;
-use crate::session::inbox::Message;
+use crate::inbox::Message;
 
 /// Asks clients of this node while it serves too many, until the task is dropped.
 pub async fn watch(mut plan: Plan, group: Group, hub: Hub) {

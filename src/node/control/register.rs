@@ -9,7 +9,7 @@ use flotilla_model::command::Command;
 use flotilla_raft::{Group, ProposeError};
 use tracing::{info, warn};
 
-use crate::session::new_request;
+use crate::proposal::new_request;
 
 /// Pause before trying again while the group has no leader.
 const RETRY: Duration = Duration::from_millis(200);

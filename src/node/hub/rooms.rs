@@ -17,25 +17,25 @@ use flotilla_signal::data::{Cache, DataOut, Nonces, Sent, nonce};
 use flotilla_signal::media::Channel;
 use tokio::sync::oneshot;
 
+use crate::inbox::{Inbox, Message};
 use crate::mesh::{Body, Inbound, proto};
 use crate::receipt::{Pending, Receipt};
 use crate::session::handover::Checkpoints;
-use crate::session::inbox::{Inbox, Message};
 
-mod ahead;
-mod audience;
+mod backpressure;
 mod convert;
-mod pace;
-mod questions;
+mod deferred;
+mod recipients;
 mod replay;
+mod replay_requests;
 
-use ahead::{Ahead, Waiting};
-use audience::{deliver, deliver_levels, nodes_for, nodes_of_audience};
+use backpressure::{PausedBy, RemoteSender};
 use convert::from_proto;
 pub(super) use convert::to_proto;
-use pace::{PausedBy, RemoteSender};
-use questions::Questions;
+use deferred::{Ahead, Waiting};
+use recipients::{deliver, deliver_levels, nodes_for, nodes_of_audience};
 use replay::{Origin, age, boot_of};
+use replay_requests::Questions;
 
 /// Something for another node.
 #[derive(Debug)]

@@ -10,20 +10,19 @@ use flotilla_model::fixture;
 use flotilla_model::id::{BootId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::{Channels, ChannelsConfig};
-
 use flotilla_signal::data::{Cache, Sent};
 use flotilla_signal::media::Channel;
 
 use super::rooms::to_proto;
 use super::*;
+use crate::inbox::Outlet;
 use crate::mesh::{Body, Own};
-use crate::session::inbox::Outlet;
 
+mod backpressure;
 mod checkpoints;
 mod joins;
-mod keeper;
-mod pace;
-mod questions;
+mod replay_requests;
+mod standby;
 
 /// The time of every entry.
 const WALL: UnixMillis = UnixMillis(1000);

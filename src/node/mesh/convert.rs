@@ -1,6 +1,6 @@
 //! Ailments and findings as the mesh's messages carry them.
 
-use flotilla_control::sign::{Ailment, Finding};
+use flotilla_control::liveness::table::{Ailment, Finding};
 
 use super::proto::{self, inquire_reply};
 

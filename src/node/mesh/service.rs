@@ -14,14 +14,14 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use super::enroll::{Doorkeeper, check_mesh_version};
+use super::ping::Responder;
+use super::proto::inquire_reply::Finding;
 use super::proto::mesh_server::Mesh;
 use super::proto::{
     Acknowledgement, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
     EnrollRequest, Frame, HeartbeatReply, Hello, InquireReply, InquireRequest, LinkReply,
-    LinkRequest, PulseReply, PulseRequest, TunnelPart, Welcome, inquire_reply::Finding, link_reply,
-    link_request,
+    LinkRequest, PulseReply, PulseRequest, TunnelPart, Welcome, link_reply, link_request,
 };
-use super::pulse::Responder;
 use super::{Ailing, Body, Inbound, Own, lock, tunnel};
 use crate::telemetry::Metrics;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_control::sign::{Ailment, REST};
+use flotilla_control::liveness::table::{Ailment, REST};
 use flotilla_model::State;
 use flotilla_raft::ChannelsConfig;
 use tokio::net::TcpListener;

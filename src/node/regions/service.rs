@@ -18,14 +18,14 @@ use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::{PATIENCE, Remote, encode};
-use crate::http::can_change;
-use crate::mesh::proto::{self, regions_server::Regions};
-use crate::session::new_request;
+use crate::mesh::proto;
+use crate::mesh::proto::regions_server::Regions;
+use crate::proposal::{can_change, new_request};
 
 /// Least time between two batches of a feed. Each costs the other region an entry of its log.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Longest time between two batches. Empty ones show that the region lives.
-pub(super) const HEARTBEAT: Duration = Duration::from_millis(500);
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
 /// Bytes of one message of a feed.
 const PART_BYTES: usize = 256 * 1024;
 /// How long after its start a node waits for the log to tell which nodes have restarted.

@@ -4,10 +4,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::Context as _;
+use flotilla_config::Config;
 
 use super::Ports;
 use super::ports::covers;
-use crate::config::Config;
 
 /// Where a node is reached, from the configuration and the host.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub(super) struct Addresses {
 
 impl Addresses {
     pub(super) fn of(config: &Config, ports: &Ports) -> anyhow::Result<Self> {
-        let own = crate::interfaces::addresses();
+        let own = flotilla_net::interfaces::addresses();
         let bound = &config.media_ips;
         let mut candidates = config.node_ips.clone();
         if candidates.is_empty() {

@@ -4,21 +4,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use flotilla_config::{Config, TurnConfig};
+use flotilla_net::memory::Budget;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tracing::warn;
 
 use super::client_ports::ClientPorts;
 use super::{Admission, ClientRuntime, Region, Start, Tasks};
-use crate::admin::{self, AdminAccess, AdminContext, AdminTls};
-use crate::config::{Config, TurnConfig};
-use crate::connectivity::paths::PathService;
-use crate::connectivity::turn::{TurnServer, TurnSettings};
-use crate::connectivity::{Acceptor, turn_udp};
-use crate::http;
-use crate::memory::Budget;
-use crate::session::connection::ConnectionIds;
+use crate::api;
+use crate::api::admin::{self, AdminAccess, AdminContext, AdminTls};
+use crate::api::listeners::{Acceptor, turn_udp};
+use crate::inbox::connection::ConnectionIds;
 use crate::shard::Shards;
+use crate::shard::paths::PathService;
+use crate::shard::turn::{TurnServer, TurnSettings};
 
 /// What the ports serve.
 pub(super) struct Api<'a> {
@@ -40,7 +40,7 @@ impl Api<'_> {
             config, metrics, ..
         } = self.start;
         let (sessions, admission) = (&self.region.sessions, self.admission);
-        let shared = Arc::new(http::Shared {
+        let shared = Arc::new(api::Shared {
             config: config.clone(),
             node: self.start.id,
             sessions: sessions.clone(),
@@ -48,15 +48,15 @@ impl Api<'_> {
             mesh: sessions.hub.mesh().clone(),
             takeovers: sessions.takeovers.clone(),
             region_url: self.start.addresses.region_url.clone(),
-            joins: http::JoinLimit::new(config.limit.joins_per_second),
+            joins: api::JoinLimit::new(config.limit.joins_per_second),
             connections: ConnectionIds::default(),
-            bodies: http::Bodies::new(config, admission.memory.clone(), metrics.clone()),
+            bodies: api::Bodies::new(config, admission.memory.clone(), metrics.clone()),
             unread_memory: Budget::new(config.limit.max_unread_memory),
             metrics: metrics.clone(),
             open: self.region.open.clone(),
         });
         let acceptor = Arc::new(Acceptor {
-            router: http::router(shared),
+            router: api::router(shared),
             shards: sessions.shards.handles().to_vec(),
             turn: config
                 .connectivity
@@ -88,7 +88,7 @@ impl Api<'_> {
             clients.spawn(tasks, async move { match serving.await {} });
         }
         if let Some(listener) = for_metrics {
-            let router = http::metrics_router(metrics.clone(), config.prometheus_auth.as_ref());
+            let router = api::metrics_router(metrics.clone(), config.prometheus_auth.as_ref());
             clients.spawn(tasks, admission.serve_metrics(listener, router));
         }
         addresses

@@ -4,15 +4,16 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use flotilla_config::{Config, TurnConfig};
 use flotilla_media::path::Carrier;
+use flotilla_net::udp;
 use tokio::net::TcpListener;
 use tracing::warn;
 
 use super::ports::{covers, further_addresses, taken};
-use crate::config::{Config, TurnConfig};
-use crate::connectivity::Services;
-use crate::connectivity::tls::Certificates;
-use crate::{http, udp};
+use crate::api;
+use crate::api::listeners::Services;
+use crate::api::listeners::tls::Certificates;
 
 /// LiveKit's default for `rtc.tcp_port`.
 const ICE_PORT: u16 = 7881;
@@ -37,7 +38,7 @@ impl ClientPorts {
             ice: None,
             certificates,
         };
-        let web: Vec<_> = http::addresses(&config.bind_addresses, 0)
+        let web: Vec<_> = api::addresses(&config.bind_addresses, 0)
             .iter()
             .map(SocketAddr::ip)
             .collect();
@@ -85,7 +86,7 @@ impl ClientPorts {
                 add(services);
                 continue;
             }
-            let listener = http::listen(address, key == "shared_port")
+            let listener = api::listen(address, key == "shared_port")
                 .with_context(|| self.why_taken(key, address))?;
             let (bound, mut services) = (listener.local_addr()?, Services::default());
             add(&mut services);

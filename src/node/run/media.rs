@@ -4,17 +4,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_control::lease::Lease;
+use flotilla_control::liveness::lease::Lease;
 use flotilla_media::engine::EngineConfig;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_media::peer::ice::Candidate;
+use flotilla_net::udp::{Socket, Waker};
 use tokio::sync::mpsc;
 
 use super::{Member, Start};
 use crate::secret;
-use crate::shard::Shards;
-use crate::shard::{Order, ShardEvent};
-use crate::udp::{Socket, Waker};
+use crate::shard::{Order, ShardEvent, Shards};
 
 /// How long a client is not told that a reliable message arrived, at most, while a node that is to have it has not
 /// got it. Well below the 400 ms after which clients send again. Not while nobody may hear this node.

@@ -6,25 +6,23 @@ use anyhow::Context as _;
 use axum::middleware::from_fn;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::command::Command;
-use flotilla_raft::Channels;
-use flotilla_raft::{Group, Groups};
+use flotilla_net::tcp::{Port, admit_callers};
+use flotilla_raft::{Channels, Group, Groups};
 use tokio::sync::{mpsc, oneshot};
 
 use super::membership::Membership;
 use super::{Founding, Start, Tasks, channels, halted, start_group};
-use crate::connectivity::paths::PathService;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
-use crate::mesh::Inbound;
 use crate::mesh::enroll::Doorkeeper;
 use crate::mesh::proto::mesh_server::MeshServer;
 use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
-use crate::mesh::{Ailing, INBOUND_MAX, Mesh, MeshService, Own, ServiceConfig};
+use crate::mesh::{Ailing, INBOUND_MAX, Inbound, Mesh, MeshService, Own, ServiceConfig};
 use crate::regions::Remote;
 use crate::regions::service::RegionService;
 use crate::secret;
-use crate::tcp::{Port, admit_callers};
+use crate::shard::paths::PathService;
 
 /// Longest frame that other nodes may send on the mesh.
 const MESH_MESSAGE_MAX: usize = 4 * 1024 * 1024;

@@ -5,6 +5,7 @@ use std::slice;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
+use flotilla_config::Config;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::BootId;
 use flotilla_raft::{Channels, Group};
@@ -13,7 +14,6 @@ use futures_util::stream::FuturesUnordered;
 use tracing::{debug, info};
 
 use super::{Founding, SEEDS_MAX, SEEDS_RETRY};
-use crate::config::Config;
 use crate::data_dir::DataDir;
 use crate::mesh::enroll::{self, EnrollError, Enrolled};
 use crate::mesh::proto::EnrollRequest;

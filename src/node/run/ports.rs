@@ -1,23 +1,23 @@
 //! The node's ports: opened first, so that a taken one is found before anything is written, and served with the
-//! bounds of [`crate::tcp`].
+//! bounds of [`flotilla_net::tcp`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::Router;
+use flotilla_config::{Config, Connectivity, NodeLimits, TurnConfig};
 use flotilla_media::path::FIXED;
+use flotilla_net::memory::Budget;
+use flotilla_net::tcp::limiter::{Bounds, Places};
+use flotilla_net::tcp::{Port, PortMetrics, Shares, raise_handles};
+use flotilla_net::udp::{Socket, Waker};
 use tokio::net::TcpListener;
 use tracing::info;
 
 use super::client_ports::ClientPorts;
-use crate::config::{Config, Connectivity, NodeLimits, TurnConfig};
-use crate::http;
-use crate::memory::Budget;
-use crate::tcp::places::{Bounds, Places};
-use crate::tcp::{Port, Shares, raise_handles};
+use crate::api;
 use crate::telemetry::Metrics;
-use crate::udp::{Socket, Waker};
 
 /// Every port of the node, open and not served yet.
 pub(super) struct Ports {
@@ -33,7 +33,7 @@ pub(super) struct Ports {
 impl Ports {
     pub(super) fn open(config: &Config) -> anyhow::Result<Self> {
         let tcp = |key: &str, address: SocketAddr| {
-            http::listen(address, false).with_context(|| taken("TCP", key, address))
+            api::listen(address, false).with_context(|| taken("TCP", key, address))
         };
         let clients = ClientPorts::open(config)?;
         let further = further_addresses(&config.media_ips);
@@ -56,7 +56,7 @@ impl Ports {
         }
         let metrics = match config.prometheus_port {
             Some(port) => {
-                let address = http::addresses(&config.bind_addresses, port)[0];
+                let address = api::addresses(&config.bind_addresses, port)[0];
                 Some(tcp("prometheus.port", address)?)
             }
             None => None,
@@ -75,7 +75,7 @@ impl Ports {
 /// The addresses that need a UDP socket beside that of the first bind address. A wildcard socket answers
 /// from the address that the route prefers, which is wrong if the host has several of that family.
 pub(super) fn further_addresses(bind: &[IpAddr]) -> Vec<IpAddr> {
-    let own = crate::interfaces::addresses();
+    let own = flotilla_net::interfaces::addresses();
     let is_ambiguous = |ip: &&IpAddr| {
         bind.iter().any(|bound| covers(*bound, **ip))
             && own.iter().any(|other| other != *ip && other.is_ipv6() == ip.is_ipv6())
@@ -110,7 +110,7 @@ pub(super) struct Admission {
     shares: Shares,
     /// Shared by all ports for clients.
     pub(super) places: Places,
-    metrics: Arc<Metrics>,
+    metrics: Arc<PortMetrics>,
 }
 
 impl Admission {
@@ -136,7 +136,7 @@ impl Admission {
             }),
             limits,
             shares,
-            metrics: metrics.clone(),
+            metrics: metrics.for_ports(),
         }
     }
 
@@ -149,7 +149,7 @@ impl Admission {
             listener,
             name,
             connections,
-            &self.limits,
+            self.limits.timeouts(),
             self.metrics.clone(),
         )
     }
@@ -170,11 +170,18 @@ impl Admission {
         });
         let port = self.http(listener, "metrics", places);
         let headers_max = self.limits.request_timeout;
-        async move { match http::serve(port, router, headers_max).await {} }
+        async move { match api::serve(port, router, headers_max).await {} }
     }
 
     fn http(&self, listener: TcpListener, name: &'static str, places: Places) -> Port {
         let (memory, metrics) = (self.memory.clone(), self.metrics.clone());
-        Port::http(listener, name, places, memory, &self.limits, metrics)
+        Port::http(
+            listener,
+            name,
+            places,
+            memory,
+            self.limits.timeouts(),
+            metrics,
+        )
     }
 }

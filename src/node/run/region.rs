@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use flotilla_config::Config;
 use flotilla_media::path::PathKind;
 use flotilla_model::cluster::{Node as NodeRecord, NodeState};
 use flotilla_model::id::NodeId;
@@ -19,20 +20,21 @@ use flotilla_signal::token::Keys;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{ClientRuntime, Media, Member, Start, Tasks, halted};
+use crate::api::webhooks;
 use crate::budget::{WriteRate, WriteRates};
-use crate::config::Config;
-use crate::control::addresses as moving_addresses;
 use crate::control::fence::{Fence, FenceConfig};
 use crate::control::health::{self, Outcomes};
+use crate::control::regions::Lead;
 use crate::control::takeovers::Takeovers;
-use crate::control::{Follower, detours, drain, failure, orphans, rebalance, register, webhooks};
-use crate::mesh::REMOTE_BOUND;
-use crate::mesh::software_version;
+use crate::control::{
+    Follower, detector, detours, drain, floating_ip as moving_addresses, orphans, rebalance,
+    register,
+};
+use crate::mesh::{REMOTE_BOUND, software_version};
+use crate::proposal::new_request;
 use crate::regions::Remote;
-use crate::regions::lead::Lead;
 use crate::session::Sessions;
 use crate::session::handover::Vault;
-use crate::session::new_request;
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
 
@@ -201,9 +203,9 @@ impl Region {
             (signs, bound),
         );
         let takeovers = self.sessions.takeovers.clone();
-        let detection = flotilla_control::judge::FailureConfig { bound, patience };
+        let detection = flotilla_control::liveness::detector::FailureConfig { bound, patience };
         let watch =
-            failure::Watch::new(start.id, group.clone(), mesh.clone(), takeovers, detection);
+            detector::Watch::new(start.id, group.clone(), mesh.clone(), takeovers, detection);
         // One task, because all three look at the signs at the same moments: an idle node wakes up for them once.
         tasks.spawn(async {
             tokio::join!(fence.run(), detours, watch.run());
@@ -217,7 +219,7 @@ impl Region {
         let (group, hub) = (|| sessions.group.clone(), || sessions.hub.clone());
         if let Some(floating) = &config.floating {
             let keeping = moving_addresses::Keeping {
-                plan: flotilla_control::addresses::Plan {
+                plan: flotilla_control::floating_ip::Plan {
                     node: id,
                     boot: start.boot,
                     own: floating.address,

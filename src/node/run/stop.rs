@@ -11,9 +11,9 @@ use flotilla_signal::session::RESUME_SETTLE;
 use tracing::{debug, info, warn};
 
 use super::Node;
-use crate::http;
-use crate::session::inbox::Message;
-use crate::session::new_request;
+use crate::api;
+use crate::inbox::Message;
+use crate::proposal::new_request;
 
 /// How long clients that were asked to move may take before whoever is left moves at once.
 const STRAGGLERS_MAX: Duration = Duration::from_secs(3);
@@ -93,7 +93,7 @@ impl Node {
         // When this node last knew a leader with a majority: without one nobody moves.
         let mut led = Instant::now();
         while !is_empty() {
-            if http::can_change(&self.group.status()) {
+            if api::can_change(&self.group.status()) {
                 led = Instant::now();
             }
             if self.is_alone() || led.elapsed() > UNLED_MAX {

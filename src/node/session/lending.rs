@@ -19,9 +19,9 @@ use flotilla_signal::session::Output;
 use tokio::sync::oneshot;
 use tracing::info;
 
-use super::inbox::{Message, Outlet};
 use super::{Sessions, Task};
 use crate::clock::wall_clock_ms;
+use crate::inbox::{Message, Outlet};
 use crate::mesh::proto;
 use crate::peers::SessionKey;
 use crate::receipt::Pending;

@@ -18,12 +18,11 @@ use futures_util::stream::FuturesUnordered;
 use rand::RngCore as _;
 use tracing::info;
 
-use super::inbox::{Inbox, Standing};
 use super::unmissed::go_on_orders;
-use super::{CONNECT_MAX, Claim, Sessions, Task};
-use super::{handover, lending};
+use super::{CONNECT_MAX, Claim, Sessions, Task, handover, lending};
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::control::takeovers::Adoption;
+use crate::inbox::{Inbox, Standing};
 use crate::mesh::proto;
 use crate::peers::{SessionKey, Transports};
 use crate::shard::ShardHandle;

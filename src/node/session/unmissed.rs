@@ -27,9 +27,9 @@ use tracing::{debug, info};
 
 use super::Sessions;
 use super::handover::Held;
-use super::inbox::{Inbox, Message, Outlet, Standing};
 use crate::clock::wall_clock_ms;
 use crate::control::takeovers::Adoption;
+use crate::inbox::{Inbox, Message, Outlet, Standing};
 use crate::mesh::{Body, proto};
 use crate::peers::SessionKey;
 use crate::shard::{Order, ShardHandle};

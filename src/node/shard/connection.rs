@@ -1,6 +1,6 @@
 //! One client's ICE-TCP connection or TURN allocation, from its first datagram on.
 //!
-//! [`crate::connectivity`] accepts it and hands it to the shard's thread, which then reads and writes it
+//! [`crate::api::listeners`] accepts it and hands it to the shard's thread, which then reads and writes it
 //! without ever waiting. What the socket does not take waits in an [`Outbox`].
 
 use std::io::{self, ErrorKind, Read as _, Write};
@@ -13,12 +13,13 @@ use flotilla_media::framing::{Framing, write_prefixed};
 use flotilla_media::outbox::{Outbox, VideoPart};
 use flotilla_media::path::{ConnectionId, Path, PathKind};
 use flotilla_model::id::NodeId;
+use flotilla_net::tcp::stream::Activity;
 use rustls::ServerConnection;
 use socket2::SockRef;
 
-use crate::connectivity::turn::{TurnClient, TurnStep};
-use crate::connectivity::{Closed, ShardAddress};
-use crate::tcp::stream::Activity;
+use super::closed::Closed;
+use super::paths::ShardAddress;
+use super::turn::{TurnClient, TurnStep};
 
 /// Silence after which an ICE-TCP connection closes. libwebrtc checks a spare path every 25 s.
 const SILENCE_MAX: Duration = Duration::from_secs(40);

@@ -13,14 +13,15 @@ use flotilla_media::engine::Engine;
 use flotilla_media::index::IdMap;
 use flotilla_media::path::{ConnectionId, PathKind};
 use flotilla_media::transmit::TransmitQueue;
+use flotilla_net::udp::Sent;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use tokio::sync::mpsc;
 
+use super::closed::Closed;
 use super::connection::{Connection, Receive};
-use crate::connectivity::{Closed, ShardAddress};
+use super::paths::ShardAddress;
 use crate::telemetry::Metrics;
-use crate::udp::Sent;
 
 /// How often queues and lifetimes are checked.
 const TICK: Duration = Duration::from_millis(100);
@@ -147,7 +148,7 @@ impl Connections {
         }
     }
 
-    /// As [`crate::udp::Socket::send_while`]. Neighbours in the queue with one path leave in one write.
+    /// As [`flotilla_net::udp::Socket::send_while`]. Neighbours in the queue with one path leave in one write.
     pub(super) fn send_while(
         &mut self,
         now: Instant,

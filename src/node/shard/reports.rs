@@ -7,8 +7,7 @@ use std::io;
 use std::time::{Duration, Instant, SystemTime};
 
 use flotilla_media::path::{Path, PathKind};
-
-use crate::udp::Socket;
+use flotilla_net::udp::Socket;
 
 /// The pause between reads while few reports come. A shard that forwards media reads with each of its engine's ticks.
 const PAUSE_MAX: Duration = Duration::from_millis(50);

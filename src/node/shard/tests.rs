@@ -3,7 +3,7 @@
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::BootId;
 
-use super::lapsed::{LATE_MAX, WAKING};
+use super::fenced::{LATE_MAX, WAKING};
 use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(10);

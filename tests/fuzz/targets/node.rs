@@ -5,22 +5,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_control::sign::{Ailment, Question, SignBook};
-use flotilla_model::State;
+use flotilla_config::Config;
+use flotilla_control::liveness::table::{Ailment, Question, SignBook};
 use flotilla_model::cluster::Node;
 use flotilla_model::command::{Command, Entry, Join};
-use flotilla_model::fixture;
 use flotilla_model::id::{BootId, NodeId, ParticipantSid, RequestId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
-use flotilla_node::config::Config;
+use flotilla_model::{State, fixture};
 use flotilla_node::hub::rooms::Rooms;
+use flotilla_node::inbox::{Inbox, Outlet};
 use flotilla_node::mesh::proto::{
     Data, EnrollRequest, Frame, InquireRequest, LinkReply, LinkRequest, PulseReply, PulseRequest,
     Run, Wanted, link_request,
 };
 use flotilla_node::mesh::{Body, Inbound};
 use flotilla_node::session::handover::Checkpoints;
-use flotilla_node::session::inbox::{Inbox, Outlet};
 use flotilla_raft::Change;
 use prost::Message;
 

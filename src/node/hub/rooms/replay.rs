@@ -21,8 +21,8 @@ use flotilla_signal::data::{Cache, Sent};
 use tracing::trace;
 
 use super::{LocalSession, Outgoing, Rooms, to_proto};
+use crate::inbox::Message;
 use crate::mesh::{Body, proto};
-use crate::session::inbox::Message;
 
 /// Runs of numbers that are told of each sender and cache, at most, when others are asked for the rest. What is not told is
 /// sent once more than needed.

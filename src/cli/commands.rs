@@ -1,0 +1,294 @@
+//! The command line of `flotilla`.
+//!
+//! `main` parses it and calls [`run`]. Names and variables follow `livekit-server` where the meaning
+//! is the same.
+
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use clap::{Args, Parser, Subcommand};
+use flotilla_config::{Config, reference, strict};
+use flotilla_node::run::Founding;
+use flotilla_node::telemetry;
+use serde_norway::Value;
+
+use crate::demo;
+
+pub(crate) mod admin;
+mod cluster;
+pub(crate) mod dev;
+mod keys;
+mod livekit;
+mod node;
+mod region;
+mod token;
+
+/// A LiveKit-compatible media server that is a cluster.
+#[derive(Parser)]
+#[command(name = "flotilla", version, about, propagate_version = true)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// One node for development: key `devkey`, secret `secret`, on loopback.
+    Dev(dev::DevArgs),
+    /// Three nodes on this machine, each a process of its own, and a page to try them with.
+    Demo(demo::DemoArgs),
+    /// Runs a node of a cluster.
+    Start(ConfigArgs),
+    /// Runs a node that is a cluster by itself. A command line of `livekit-server` does the same.
+    Single(ConfigArgs),
+    /// Configuration files.
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// Founds a cluster, joins one, shows its state, removes a node from it.
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Takes a node out of service and back.
+    #[command(subcommand)]
+    Node(node::NodeCommand),
+    /// Lists regions, takes one out of service and back.
+    #[command(subcommand)]
+    Region(region::RegionCommand),
+    /// Asks or tells a running cluster through one of its nodes.
+    Admin(admin::AdminArgs),
+    /// Prints a new API key with its secret, and a secret for a cluster.
+    GenerateKeys,
+    /// Access tokens.
+    #[command(subcommand)]
+    Token(token::TokenCommand),
+    /// Writes the reference page of the configuration.
+    #[command(hide = true)]
+    ConfigReference {
+        /// Writes the table of LiveKit's keys instead.
+        #[arg(long)]
+        livekit: bool,
+    },
+}
+
+#[derive(Subcommand)]
+enum ConfigCommand {
+    /// Reads a file as a start would, and lists its keys without effect. Fails if it is not valid.
+    Check {
+        /// A YAML file of Flotilla or LiveKit.
+        file: PathBuf,
+    },
+}
+
+/// Where the configuration comes from.
+#[derive(Args, Clone, Debug, Default)]
+struct ConfigArgs {
+    /// YAML file.
+    #[arg(long, value_name = "FILE", env = "LIVEKIT_CONFIG_FILE")]
+    config: Option<PathBuf>,
+    /// The file's text instead of a file.
+    #[arg(
+        long,
+        value_name = "YAML",
+        env = "LIVEKIT_CONFIG",
+        hide_env_values = true
+    )]
+    config_body: Option<String>,
+    /// API keys, one `key: secret` per line; also read from LIVEKIT_KEYS.
+    #[arg(long, value_name = "YAML", hide_env_values = true)]
+    keys: Option<String>,
+    /// File with API keys.
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Address that HTTP and media listen on; may be repeated.
+    #[arg(long, value_name = "IP")]
+    bind: Vec<String>,
+    /// HTTP port.
+    #[arg(long)]
+    port: Option<u16>,
+    /// First UDP port of media.
+    #[arg(long, value_name = "PORT", env = "UDP_PORT")]
+    udp_port: Option<String>,
+    /// Address offered to clients for media.
+    #[arg(long, value_name = "IP", env = "NODE_IP")]
+    node_ip: Option<String>,
+    /// Region of this node.
+    #[arg(long)]
+    region: Option<String>,
+    /// Number of this node.
+    #[arg(long, value_name = "NUMBER")]
+    node_id: Option<u64>,
+    /// Data folder.
+    #[arg(long, value_name = "FOLDER")]
+    data_dir: Option<PathBuf>,
+    /// Any key of the configuration. `--rtc.tcp_port 7881` is short for `--set rtc.tcp_port=7881`.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = livekit::parse_setting)]
+    set: Vec<(String, Value)>,
+    /// An unknown key gives a warning, not an error.
+    #[arg(long)]
+    disable_strict_config: bool,
+}
+
+impl ConfigArgs {
+    fn overrides(&self) -> anyhow::Result<Vec<(&str, Value)>> {
+        let text = |text: &str| Value::String(text.to_owned());
+        let mut given: Vec<_> = self
+            .set
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.clone()))
+            .collect();
+        if let Some(keys) = &self.keys {
+            let keys = serde_norway::from_str(keys).context("--keys")?;
+            given.push(("keys", keys));
+        }
+        if let Some(path) = &self.key_file {
+            given.push(("key_file", text(&path.to_string_lossy())));
+        }
+        if !self.bind.is_empty() {
+            let list = self.bind.iter().map(|address| text(address)).collect();
+            given.push(("bind_addresses", Value::Sequence(list)));
+        }
+        given.extend(
+            self.udp_port
+                .iter()
+                .map(|ports| setting("rtc.udp_port", ports)),
+        );
+        let numbers = [
+            ("port", self.port.map(u64::from)),
+            ("cluster.node_id", self.node_id),
+        ];
+        for (key, number) in numbers {
+            if let Some(number) = number {
+                given.push((key, Value::Number(number.into())));
+            }
+        }
+        let texts = [
+            ("rtc.node_ip", self.node_ip.clone()),
+            ("cluster.region", self.region.clone()),
+            (
+                "cluster.data_dir",
+                self.data_dir
+                    .as_ref()
+                    .map(|path| path.to_string_lossy().into_owned()),
+            ),
+        ];
+        for (key, given_text) in texts {
+            if let Some(given_text) = given_text {
+                given.push((key, text(&given_text)));
+            }
+        }
+        Ok(given)
+    }
+
+    /// Reads the configuration. Arguments win over the environment, and that over the file; `defaults`
+    /// are the command's own, for what none of them sets.
+    fn load(&self, defaults: &[(&'static str, Value)]) -> anyhow::Result<Config> {
+        let overrides = self.overrides()?;
+        let environment = |name: &str| match name {
+            strict::LENIENT if self.disable_strict_config => Some("true".to_owned()),
+            _ => std::env::var(name).ok(),
+        };
+        let mut config = Config::load_over(
+            defaults,
+            self.config.as_deref(),
+            self.config_body.as_deref(),
+            &overrides,
+            environment,
+        )?;
+        for key in
+            std::env::vars_os().filter_map(|(name, _)| strict::ignored_variable(name.to_str()?))
+        {
+            if !config.ignored.contains(&key) {
+                config.ignored.push(key);
+            }
+        }
+        Ok(config)
+    }
+}
+
+/// A scalar setting.
+fn setting(key: &'static str, value: impl ToString) -> (&'static str, Value) {
+    (key, strict::scalar(&value.to_string()))
+}
+
+/// Parses the arguments and does what they say.
+///
+/// # Errors
+/// What went wrong and what to do about it.
+pub(crate) fn run() -> anyhow::Result<()> {
+    let has_config = ["LIVEKIT_CONFIG", "LIVEKIT_KEYS"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some());
+    match Cli::parse_from(livekit::translate(
+        std::env::args_os().collect(),
+        has_config,
+    ))
+    .command
+    {
+        Command::Dev(args) => dev::run(args),
+        Command::Demo(args) => demo::run(args),
+        Command::Start(args) => start(args.load(&[])?, Founding::Never),
+        Command::Single(args) => livekit::single(&args),
+        Command::Config(ConfigCommand::Check { file }) => livekit::check(&ConfigArgs {
+            config: Some(file),
+            ..ConfigArgs::default()
+        }),
+        Command::Cluster(command) => cluster::run(command),
+        Command::Node(command) => node::run(command),
+        Command::Region(command) => region::run(command),
+        Command::Admin(args) => runtime()?.block_on(admin::run(args)),
+        Command::GenerateKeys => keys::run(),
+        Command::Token(command) => token::run(command),
+        Command::ConfigReference { livekit } => {
+            print(&if livekit {
+                reference::livekit_table()
+            } else {
+                reference::render()
+            });
+            Ok(())
+        }
+    }
+}
+
+fn start(config: Config, founding: Founding) -> anyhow::Result<()> {
+    telemetry::start_logging(&config.log_level, config.log_json)?;
+    telemetry::warn_of_ignored_keys(&config);
+    require_keys(&config)?;
+    serve(config, founding)
+}
+
+fn require_keys(config: &Config) -> anyhow::Result<()> {
+    if config.keys.is_empty() {
+        anyhow::bail!(
+            "no API key is configured: without one nobody can join. \
+             `flotilla generate-keys` prints one for `keys`"
+        );
+    }
+    Ok(())
+}
+
+/// Runs a node until it ends.
+fn serve(config: flotilla_config::Config, founding: Founding) -> anyhow::Result<()> {
+    let runtime = runtime()?;
+    let ended = runtime.block_on(flotilla_node::run::run(config, founding));
+    // Not even a disk that does not answer keeps the process. And its tasks end with the process: a session that is
+    // ended before the threads that talk to clients lets go of the message in its hands as if it had passed it on, and
+    // the client is told that it arrived.
+    std::mem::forget(runtime);
+    ended
+}
+
+pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    // With a single thread, one long task would hold up the heartbeats of consensus.
+    let threads = std::thread::available_parallelism().map_or(2, |threads| threads.get().max(2));
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .enable_all()
+        .thread_name("flotilla")
+        .build()
+        .context("starting the runtime")
+}
+
+/// What a command has to say goes to standard output; logs go to standard error.
+#[expect(clippy::print_stdout, reason = "the command line's own output")]
+pub(crate) fn print(text: &str) {
+    print!("{text}");
+}

@@ -1,0 +1,208 @@
+//! Settings that decide what strangers can do. A setting that looks closed and is open stops the start: the
+//! error names the key, the fault and the remedy.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use serde_norway::Value;
+
+use super::{ApiKey, Config, ConfigError, Demo, Secret, Tls, TlsFiles, read};
+
+/// Least length of API secrets outside development. LiveKit's examples have secrets this short.
+const API_SECRET_MIN: usize = 6;
+/// Least length of API secrets on a node with a public address: any participant can search for the secret
+/// that its token was signed with.
+const PUBLIC_API_SECRET_MIN: usize = 16;
+/// Least length of the cluster's secret, which keys are derived from.
+const CLUSTER_SECRET_MIN: usize = 16;
+/// Least length of the admin token. Each guess needs a call to the admin port.
+const ADMIN_TOKEN_MIN: usize = 8;
+/// LiveKit's development key and secret, which SDK test suites assume.
+pub const DEV_KEY: &str = "devkey";
+/// See [`DEV_KEY`].
+pub const DEV_SECRET: &str = "secret";
+
+/// Keys that close something. One that is there without a value would leave it open.
+const CLOSING: &[&str] = &[
+    "key_file",
+    "prometheus.username",
+    "prometheus.password",
+    "tls.cert_file",
+    "tls.key_file",
+    "cluster.secret",
+    "cluster.secret_file",
+    "cluster.tls.cert_file",
+    "cluster.tls.key_file",
+    "cluster.tls.ca_file",
+    "admin.token",
+    "admin.token_file",
+    "admin.tls.cert_file",
+    "admin.tls.key_file",
+    "admin.tls.client_ca_file",
+];
+
+/// Refuses keys of [`CLOSING`] that are there without a value, such as `token: ${UNSET_VARIABLE}`.
+pub(crate) fn check_given(root: &Value) -> Result<(), ConfigError> {
+    for path in CLOSING {
+        let mut parts = path.split('.');
+        let value = parts.try_fold(root, |value, part| value.get(part));
+        let is_empty = match value {
+            Some(Value::Null) => true,
+            Some(Value::String(text)) => text.trim().is_empty(),
+            _ => false,
+        };
+        if is_empty {
+            let reason =
+                "is there without a value, which protects nothing: give it one, or remove the key";
+            return Err(ConfigError::value(path, reason));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses secrets that a few attempts find.
+pub(crate) fn check_api_keys(keys: &[ApiKey], development: bool) -> Result<(), ConfigError> {
+    if development {
+        return Ok(());
+    }
+    check_length(keys, API_SECRET_MIN)
+}
+
+impl Config {
+    /// Refuses short API secrets on a node that clients reach at a public address. Development is exempt, and so is
+    /// the demo, which gives a token to everyone.
+    ///
+    /// # Errors
+    /// Names the API key and says what to do.
+    pub fn check_public(&self, addresses: &[IpAddr]) -> Result<(), ConfigError> {
+        if self.development || self.demo || addresses.iter().all(is_private) {
+            return Ok(());
+        }
+        check_length(&self.keys, PUBLIC_API_SECRET_MIN)
+    }
+}
+
+fn check_length(keys: &[ApiKey], length_min: usize) -> Result<(), ConfigError> {
+    let Some(short) = keys.iter().find(|key| length(&key.secret) < length_min) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "the secret of API key `{}` can be guessed: use at least {length_min} characters where clients connect \
+         to this node. `flotilla generate-keys` prints a good one; `flotilla dev` accepts any",
+        short.key
+    );
+    Err(ConfigError::value("keys", reason))
+}
+
+/// Loopback and addresses that the internet does not route.
+fn is_private(address: &IpAddr) -> bool {
+    let address = address.to_canonical();
+    let IpAddr::V4(ip) = address else {
+        return is_local(address);
+    };
+    // 100.64.0.0/10 is for carriers and overlay networks (RFC 6598).
+    let is_shared = ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64;
+    // Laboratories use the ranges for documentation (RFC 5737).
+    is_local(address) || is_shared || ip.is_documentation()
+}
+
+/// Whether an address is loopback, link-local or private (RFC 1918, RFC 4193).
+pub(crate) fn is_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
+    }
+}
+
+fn length(text: &str) -> usize {
+    text.trim().chars().count()
+}
+
+pub(crate) fn check_demo(demo: &Demo) -> Result<(), ConfigError> {
+    if demo.allow_kill && !demo.enabled {
+        let reason = "has no effect without demo.enabled: remove it, or set demo.enabled to true";
+        return Err(ConfigError::value("demo.allow_kill", reason));
+    }
+    Ok(())
+}
+
+/// User and password of the metrics port.
+pub(crate) fn metrics_user(
+    username: Option<String>,
+    password: Option<String>,
+) -> Result<Option<(String, Secret)>, ConfigError> {
+    let (missing, given) = match (username, password) {
+        (None, None) => return Ok(None),
+        (Some(user), Some(password)) => return Ok(Some((user, Secret(password)))),
+        (Some(_), None) => ("prometheus.password", "prometheus.username"),
+        (None, Some(_)) => ("prometheus.username", "prometheus.password"),
+    };
+    let reason = format!("is missing, but {given} is set: the metrics port needs both, or neither");
+    Err(ConfigError::value(missing, reason))
+}
+
+pub(crate) fn cluster_secret(
+    text: Option<String>,
+    file: Option<&Path>,
+) -> Result<Option<Secret>, ConfigError> {
+    secret("cluster.secret", CLUSTER_SECRET_MIN, text, file)
+}
+
+pub(crate) fn admin_token(
+    text: Option<String>,
+    file: Option<&Path>,
+) -> Result<Option<Secret>, ConfigError> {
+    secret("admin.token", ADMIN_TOKEN_MIN, text, file)
+}
+
+/// A secret from the configuration or from a file of its own.
+pub(crate) fn secret(
+    path: &str,
+    length_min: usize,
+    text: Option<String>,
+    file: Option<&Path>,
+) -> Result<Option<Secret>, ConfigError> {
+    let text = match (text, file) {
+        (Some(_), Some(_)) => {
+            let reason = "give either the value or the file";
+            return Err(ConfigError::value(path, reason));
+        }
+        (Some(text), None) => text,
+        (None, Some(file)) => read(file)?.trim().to_owned(),
+        (None, None) => return Ok(None),
+    };
+    if length(&text) < length_min {
+        let reason = format!(
+            "must have at least {length_min} characters; `flotilla generate-keys` prints good ones"
+        );
+        return Err(ConfigError::value(path, reason));
+    }
+    Ok(Some(Secret(text)))
+}
+
+pub(crate) fn tls_files(
+    section: &str,
+    tls: Tls,
+    needs_ca: bool,
+) -> Result<Option<TlsFiles>, ConfigError> {
+    let ca_file = tls.ca_file.or(tls.client_ca_file);
+    match (tls.cert_file, tls.key_file, ca_file) {
+        (None, None, None) => Ok(None),
+        (Some(cert_file), Some(key_file), ca_file) if ca_file.is_some() || !needs_ca => {
+            Ok(Some(TlsFiles {
+                cert_file,
+                key_file,
+                ca_file,
+                domain: tls.domain.unwrap_or_else(|| "flotilla".into()),
+            }))
+        }
+        _ => Err(ConfigError::value(
+            section,
+            if needs_ca {
+                "needs cert_file, key_file and ca_file together"
+            } else {
+                "needs cert_file and key_file together"
+            },
+        )),
+    }
+}

@@ -1,0 +1,387 @@
+//! The keys for TCP, TLS and TURN. Those that LiveKit has mean the same here.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use flotilla_net::network::Network;
+use flotilla_signal::ice_servers::{IceServer, Login};
+use serde::Deserialize;
+
+use super::{ConfigError, Tls, TlsFiles, access};
+
+/// LiveKit's default for credentials of an outside server.
+const OUTSIDE_TTL_S: u32 = 4 * 3600;
+
+/// How clients without UDP reach a node. A port of 0 is off.
+#[derive(Clone, Debug)]
+pub struct Connectivity {
+    /// ICE over TCP; `None`: the default.
+    pub tcp_port: Option<u16>,
+    /// Offer no UDP candidates.
+    pub force_tcp: bool,
+    /// HTTP over TLS.
+    pub tls_port: u16,
+    /// Certificates for all TLS ports.
+    pub certificates: Vec<TlsFiles>,
+    /// Connections from here begin with a PROXY header, on every TCP port for clients.
+    pub proxies: Vec<Network>,
+    /// The embedded TURN server.
+    pub turn: Option<TurnConfig>,
+    turn_servers: Vec<IceServer>,
+}
+
+/// The keys `turn.*`. A port of 0 is off.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct TurnConfig {
+    enabled: bool,
+    /// The name in the `turns:` URL.
+    pub domain: String,
+    cert_file: Option<PathBuf>,
+    key_file: Option<PathBuf>,
+    /// TURN over UDP.
+    pub udp_port: u16,
+    /// TURN over TCP.
+    pub tcp_port: u16,
+    /// TURN over TLS.
+    pub tls_port: u16,
+    public_tls_port: Option<u16>,
+    /// A proxy ends TLS before `tls_port`.
+    pub external_tls: bool,
+    /// Where it listens; none: where media does.
+    pub bind_addresses: Vec<IpAddr>,
+    ttl_seconds: u32,
+    per_user_relay_allocation_limit: Option<i32>,
+    allow_restricted_peer_cidrs: Vec<Network>,
+    deny_peer_cidrs: Vec<Network>,
+    proxy_protocol: bool,
+    proxy_protocol_trusted_cidrs: Vec<Network>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub(crate) struct ConnectivityFile {
+    rtc: RtcSection,
+    tls: TlsSection,
+    turn: TurnConfig,
+    proxy_protocol_trusted_cidrs: Vec<Network>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct RtcSection {
+    tcp_port: Option<u16>,
+    force_tcp: bool,
+    turn_servers: Vec<OutsideServer>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct TlsSection {
+    port: Option<u16>,
+    cert_file: Option<PathBuf>,
+    key_file: Option<PathBuf>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+struct OutsideServer {
+    host: String,
+    port: u16,
+    protocol: String,
+    username: String,
+    credential: String,
+    secret: Option<String>,
+    secret_file: Option<PathBuf>,
+    ttl: u32,
+}
+
+fn require(holds: bool, path: &str, reason: &str) -> Result<(), ConfigError> {
+    holds
+        .then_some(())
+        .ok_or_else(|| ConfigError::value(path, reason))
+}
+
+fn files(
+    section: &str,
+    cert_file: Option<PathBuf>,
+    key_file: Option<PathBuf>,
+) -> Result<Option<TlsFiles>, ConfigError> {
+    access::tls_files(
+        section,
+        Tls {
+            cert_file,
+            key_file,
+            ..Tls::default()
+        },
+        false,
+    )
+}
+
+/// `::` takes a port on every other address too.
+pub(crate) fn collapse_wildcard(addresses: &mut Vec<IpAddr>) {
+    if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
+        *addresses = vec![Ipv6Addr::UNSPECIFIED.into()];
+    }
+}
+
+fn seconds_or(given: u32, default: u32) -> Duration {
+    Duration::from_secs(if given == 0 { default } else { given }.into())
+}
+
+/// RFC 7065 §3.
+fn url(scheme: &str, host: &str, port: u16, transport: &str) -> String {
+    match host.parse::<Ipv6Addr>() {
+        Ok(ip) => format!(
+            "{scheme}:{}?transport={transport}",
+            SocketAddr::from((ip, port))
+        ),
+        Err(_) => format!("{scheme}:{host}:{port}?transport={transport}"),
+    }
+}
+
+impl Connectivity {
+    pub(crate) fn new(file: ConnectivityFile) -> Result<Self, ConfigError> {
+        let ConnectivityFile {
+            rtc, tls, mut turn, ..
+        } = file;
+        collapse_wildcard(&mut turn.bind_addresses);
+        let mut certificates = Vec::from_iter(files("tls", tls.cert_file, tls.key_file)?);
+        let tls_port = tls
+            .port
+            .unwrap_or(if certificates.is_empty() { 0 } else { 443 });
+        let turn = Some(turn).filter(|turn| turn.enabled);
+        if let Some(turn) = &turn {
+            turn.check()?;
+            require(
+                !rtc.force_tcp,
+                "rtc.force_tcp",
+                "cannot be used with turn.enabled: TURN reaches only UDP candidates",
+            )?;
+            if turn.ends_tls() {
+                certificates.extend(files(
+                    "turn",
+                    turn.cert_file.clone(),
+                    turn.key_file.clone(),
+                )?);
+                require(
+                    !certificates.is_empty(),
+                    "turn.tls_port",
+                    "needs turn.cert_file, tls.cert_file or turn.external_tls",
+                )?;
+            }
+        }
+        require(
+            tls_port == 0 || !certificates.is_empty(),
+            "tls.port",
+            "needs tls.cert_file and tls.key_file",
+        )?;
+        require(
+            !rtc.force_tcp || rtc.tcp_port != Some(0),
+            "rtc.force_tcp",
+            "needs an rtc.tcp_port other than 0",
+        )?;
+        Ok(Self {
+            tcp_port: rtc.tcp_port,
+            force_tcp: rtc.force_tcp,
+            tls_port,
+            certificates,
+            proxies: file.proxy_protocol_trusted_cidrs,
+            turn,
+            turn_servers: rtc
+                .turn_servers
+                .into_iter()
+                .map(OutsideServer::parse)
+                .collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// The TURN servers for the clients of a node with these addresses.
+    #[must_use]
+    pub fn ice_servers(&self, own: &[IpAddr]) -> Vec<IceServer> {
+        let embedded = self.turn.iter().map(|turn| IceServer {
+            urls: turn.urls(own),
+            login: Login::Embedded(seconds_or(turn.ttl_seconds, 300)),
+        });
+        embedded.chain(self.turn_servers.clone()).collect()
+    }
+}
+
+impl TurnConfig {
+    fn check(&self) -> Result<(), ConfigError> {
+        require(
+            [self.udp_port, self.tcp_port, self.tls_port] != [0; 3],
+            "turn.enabled",
+            "needs turn.udp_port, turn.tcp_port or turn.tls_port",
+        )?;
+        let is_name = rustls::pki_types::ServerName::try_from(&*self.domain).is_ok();
+        require(
+            self.tls_port == 0 || is_name,
+            "turn.domain",
+            "must be the name in the certificate of turn.tls_port",
+        )?;
+        require(
+            !self.proxy_protocol || !self.proxies().is_empty(),
+            "turn.proxy_protocol",
+            "needs turn.proxy_protocol_trusted_cidrs",
+        )?;
+        require(
+            matches!(self.tcp_port, 0 | 80 | 443 | 1024..),
+            "turn.tcp_port",
+            "must be 80, 443, or 1024 and above: Chromium uses no other",
+        )
+    }
+
+    /// Whether this node does the TLS of `tls_port`.
+    #[must_use]
+    pub const fn ends_tls(&self) -> bool {
+        self.tls_port != 0 && !self.external_tls
+    }
+
+    /// Connections from here to a TURN port begin with a PROXY header.
+    #[must_use]
+    pub fn proxies(&self) -> &[Network] {
+        if self.proxy_protocol {
+            &self.proxy_protocol_trusted_cidrs
+        } else {
+            &[]
+        }
+    }
+
+    /// Allocations of one participant at this node; 0: no limit.
+    #[must_use]
+    pub fn per_participant(&self) -> usize {
+        self.per_user_relay_allocation_limit
+            .map_or(32, |limit| limit.try_into().unwrap_or(0))
+    }
+
+    /// Whether clients may reach a media address of the cluster. LiveKit's rule for private ones holds.
+    #[must_use]
+    pub fn permits(&self, ip: IpAddr) -> bool {
+        let is_restricted = access::is_local(ip);
+        let is_in = |list: &[Network]| list.iter().any(|net| net.contains(ip));
+        !is_in(&self.deny_peer_cidrs)
+            && (!is_restricted || is_in(&self.allow_restricted_peer_cidrs))
+    }
+
+    /// One address of each family is named: a client allocates at every URL.
+    fn urls(&self, own: &[IpAddr]) -> Vec<String> {
+        let best = |is_ipv6| {
+            own.iter()
+                .filter(|ip| ip.is_ipv6() == is_ipv6)
+                .min_by_key(|ip| !self.permits(**ip))
+        };
+        let mut urls = Vec::new();
+        for (port, transport) in [(self.udp_port, "udp"), (self.tcp_port, "tcp")] {
+            let ips = [false, true]
+                .into_iter()
+                .filter_map(best)
+                .filter(|_| port != 0);
+            urls.extend(ips.map(|ip| url("turn", &ip.to_string(), port, transport)));
+        }
+        if self.tls_port != 0 {
+            urls.push(url(
+                "turns",
+                &self.domain,
+                self.public_tls_port.unwrap_or(443),
+                "tcp",
+            ));
+        }
+        urls
+    }
+}
+
+impl OutsideServer {
+    fn parse(self) -> Result<IceServer, ConfigError> {
+        const PATH: &str = "rtc.turn_servers";
+        require(
+            !self.host.is_empty() && self.port != 0,
+            PATH,
+            "each server needs host and port",
+        )?;
+        let (scheme, transport) = match &*self.protocol {
+            "udp" => ("turn", "udp"),
+            "tcp" | "" => ("turn", "tcp"),
+            "tls" => ("turns", "tcp"),
+            _ => return Err(ConfigError::value(PATH, "protocol must be udp, tcp or tls")),
+        };
+        let secret = self.secret.filter(|secret| !secret.is_empty());
+        let login = match access::secret(PATH, 1, secret, self.secret_file.as_deref())? {
+            Some(secret) => Login::SharedSecret(secret.0, seconds_or(self.ttl, OUTSIDE_TTL_S)),
+            None => {
+                // Browsers make no peer connection at all with such a server in their list.
+                require(
+                    !self.username.is_empty() && !self.credential.is_empty(),
+                    PATH,
+                    "each server needs a secret, or username and credential",
+                )?;
+                Login::Fixed(self.username, self.credential)
+            }
+        };
+        Ok(IceServer {
+            urls: vec![url(scheme, &self.host, self.port, transport)],
+            login,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Connectivity, ConfigError> {
+        Connectivity::new(serde_norway::from_str(text).expect("has the right types"))
+    }
+
+    #[test]
+    fn clients_are_told_livekits_urls() {
+        let text = "turn: {enabled: true, udp_port: 3478, tls_port: 5349, external_tls: true, domain: turn.example.org}\n\
+                    rtc: {turn_servers: [{host: other.example.org, port: 80, secret: shared}]}";
+        let own =
+            ["10.0.0.1", "192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().expect("an address"));
+        let servers = parse(text).expect("is valid").ice_servers(&own);
+        let urls: Vec<_> = servers.into_iter().flat_map(|server| server.urls).collect();
+        assert_eq!(
+            urls,
+            [
+                "turn:192.0.2.1:3478?transport=udp",
+                "turn:[2001:db8::1]:3478?transport=udp",
+                "turns:turn.example.org:443?transport=tcp",
+                "turn:other.example.org:80?transport=tcp"
+            ]
+        );
+    }
+
+    #[test]
+    fn settings_that_cannot_work_are_refused_by_key() {
+        for (text, key) in [
+            ("turn: {enabled: true}", "turn.enabled"),
+            ("turn: {enabled: true, tls_port: 443}", "turn.domain"),
+            (
+                "turn: {enabled: true, tls_port: 443, domain: a.example.org}",
+                "turn.tls_port",
+            ),
+            ("turn: {enabled: true, tcp_port: 444}", "turn.tcp_port"),
+            (
+                "turn: {enabled: true, tcp_port: 443, proxy_protocol: true}",
+                "turn.proxy_protocol",
+            ),
+            (
+                "{rtc: {force_tcp: true}, turn: {enabled: true, udp_port: 1}}",
+                "rtc.force_tcp",
+            ),
+            ("tls: {port: 443}", "tls.port"),
+            ("rtc: {force_tcp: true, tcp_port: 0}", "rtc.force_tcp"),
+            (
+                "rtc: {turn_servers: [{host: a, port: 1}]}",
+                "rtc.turn_servers",
+            ),
+        ] {
+            assert!(
+                matches!(parse(text), Err(ConfigError::Value { path, .. }) if path == key),
+                "{text}"
+            );
+        }
+    }
+}

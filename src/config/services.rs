@@ -1,0 +1,217 @@
+//! The keys for webhooks, agents, data tracks and named room configurations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use flotilla_model::limit;
+use flotilla_model::webhook::Webhook;
+use flotilla_net::network::Network;
+use flotilla_signal::api::webhook::{FilterParams, WebhookConfig};
+use flotilla_signal::room_config::RoomTemplate;
+use flotilla_signal::token::RoomConfigClaim;
+use http::Uri;
+use serde::Deserialize;
+
+use super::{ApiKey, ConfigError, access};
+
+/// What applications get besides calls.
+#[derive(Clone, Debug)]
+pub struct Services {
+    /// The keys `webhook.*`.
+    pub webhooks: Webhooks,
+    /// Room configurations by name.
+    pub room_presets: BTreeMap<String, RoomTemplate>,
+    /// Clients may publish data tracks.
+    pub data_tracks: bool,
+    /// Bytes of a worker's message.
+    pub worker_message_bytes_max: usize,
+}
+
+/// The keys `webhook.*`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Webhooks {
+    /// One for each URL.
+    #[serde(skip)]
+    pub all: BTreeSet<Webhook>,
+    /// The key that signs, unless a room's webhook names another.
+    pub api_key: String,
+    urls: Vec<String>,
+    filter_params: FilterParams,
+    allow_own_addresses: Option<bool>,
+    block_private_addresses: bool,
+    blocked_cidrs: Vec<Network>,
+    allowed_cidrs: Vec<Network>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub(crate) struct ServicesFile {
+    development: bool,
+    enable_data_tracks: Option<bool>,
+    webhook: Webhooks,
+    room: RoomSection,
+    limit: LimitSection,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct RoomSection {
+    enable_full_room_in_webhooks: bool,
+    room_configurations: BTreeMap<String, RoomConfigClaim>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct LimitSection {
+    agent_signal_message_size_limit: Option<usize>,
+}
+
+impl Services {
+    pub(crate) fn new(file: ServicesFile, keys: &[ApiKey]) -> Result<Self, ConfigError> {
+        let mut webhooks = file.webhook;
+        webhooks.allow_own_addresses.get_or_insert(file.development);
+        for url in std::mem::take(&mut webhooks.urls) {
+            // The leader's own key signs, so a change of that key keeps the queue.
+            let config = WebhookConfig {
+                url,
+                signing_key: String::new(),
+                filter_params: webhooks.filter_params.clone(),
+            };
+            let webhook =
+                Webhook::try_from(config).map_err(|why| ConfigError::value("webhook.urls", why))?;
+            webhooks.all.insert(Webhook {
+                has_full_room: file.room.enable_full_room_in_webhooks,
+                ..webhook
+            });
+        }
+        // A development node gets its key later.
+        let is_known = |name: &str| {
+            name.is_empty() || keys.is_empty() || keys.iter().any(|key| key.key == name)
+        };
+        if !is_known(&webhooks.api_key) {
+            return Err(ConfigError::value(
+                "webhook.api_key",
+                "must be one of `keys`",
+            ));
+        }
+        let presets = file.room.room_configurations.into_iter();
+        let room_presets: BTreeMap<_, _> = presets
+            .map(|(name, given)| (name, RoomTemplate::from(&given)))
+            .collect();
+        let of_rooms = room_presets
+            .values()
+            .map(|preset| ("room.room_configurations", &preset.setup.webhooks));
+        for (path, all) in of_rooms.chain([("webhook.urls", &webhooks.all)]) {
+            limit::check_webhooks(all).map_err(|why| ConfigError::value(path, why.to_string()))?;
+            for Webhook { receiver, .. } in all {
+                if !is_known(&receiver.api_key) {
+                    return Err(ConfigError::value(
+                        path,
+                        "a signing_key must be one of `keys`",
+                    ));
+                }
+                let ip = receiver
+                    .url
+                    .parse()
+                    .ok()
+                    .and_then(|url| Webhooks::literal_address(&url));
+                ip.map_or(Ok(()), |ip| webhooks.check(ip, &[]))
+                    .map_err(|why| ConfigError::value(path, why))?;
+            }
+        }
+        Ok(Self {
+            webhooks,
+            room_presets,
+            data_tracks: file.enable_data_tracks.unwrap_or(true),
+            worker_message_bytes_max: match file.limit.agent_signal_message_size_limit {
+                Some(0) => usize::MAX,
+                given => given.unwrap_or(2 << 20),
+            },
+        })
+    }
+}
+
+impl Webhooks {
+    /// A URL's host, if that is an IP address.
+    #[must_use]
+    pub fn literal_address(url: &Uri) -> Option<IpAddr> {
+        url.host()?.trim_matches(['[', ']']).parse().ok()
+    }
+
+    /// Whether a webhook may go to an address. `own` are the node's addresses besides those of its interfaces.
+    ///
+    /// # Errors
+    /// Why not, with the key that decides.
+    pub fn check(&self, ip: IpAddr, own: &[IpAddr]) -> Result<(), String> {
+        let ip = ip.to_canonical();
+        let is_in = |list: &[Network]| list.iter().any(|net| net.contains(ip));
+        // Clouds serve a machine's credentials at a link-local address.
+        let is_link_local = match ip {
+            IpAddr::V4(ip) => ip.is_link_local(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
+        };
+        let is_own = || {
+            ip.is_loopback()
+                || ip.is_unspecified()
+                || is_link_local
+                || own.contains(&ip)
+                || flotilla_net::interfaces::addresses().contains(&ip)
+        };
+        if is_in(&self.allowed_cidrs) {
+            Ok(())
+        } else if is_in(&self.blocked_cidrs) {
+            Err(format!("{ip} is in webhook.blocked_cidrs"))
+        } else if self.block_private_addresses && access::is_local(ip) {
+            Err(format!(
+                "{ip} is refused by webhook.block_private_addresses"
+            ))
+        } else if self.allow_own_addresses != Some(true) && is_own() {
+            Err(format!(
+                "{ip} is this node's own or a link-local address; webhook.allow_own_addresses permits it"
+            ))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Config;
+
+    #[test]
+    fn a_webhook_that_cannot_work_is_refused_with_its_key() {
+        for (webhook, refusal) in [
+            ("urls: ['http://10.9.8.7/hook', 'https://example.org']", ""),
+            ("urls: ['example.org']", "http://"),
+            ("api_key: other", "webhook.api_key"),
+            ("urls: ['http://127.0.0.1:7891']", "allow_own_addresses"),
+            ("urls: ['http://[::1]']", "allow_own_addresses"),
+            ("urls: ['http://169.254.0.1']", "allow_own_addresses"),
+            ("urls: ['http://127.0.0.1'], allow_own_addresses: true", ""),
+            (
+                "urls: ['http://10.9.8.7'], block_private_addresses: true",
+                "block_private_addresses",
+            ),
+            (
+                "urls: ['http://10.9.8.7'], blocked_cidrs: [10.0.0.0/8]",
+                "blocked_cidrs",
+            ),
+            (
+                "urls: ['http://10.9.8.7'], blocked_cidrs: [10.0.0.0/8], allowed_cidrs: [10.9.8.7]",
+                "",
+            ),
+        ] {
+            let text = format!("{{keys: {{key: a-long-secret}}, webhook: {{{webhook}}}}}");
+            let error = Config::load(None, Some(&text), &[], |_| None)
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
+            assert!(
+                error.contains(refusal) && error.is_empty() == refusal.is_empty(),
+                "{webhook}: {error}"
+            );
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! Tests of the configuration: keys, values, environment, hash.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use super::keys;
+use super::{Config, ConfigError, strict, value};
+
+fn load(text: &str) -> Result<Config, ConfigError> {
+    Config::load(None, Some(text), &[], |_| None)
+}
+
+#[test]
+fn livekit_file_starts() {
+    let config = load(
+        "port: 7880\nbind_addresses: ['']\nrtc:\n  udp_port: 7882-7892\n  tcp_port: 7881\n  use_external_ip: false\nredis:\n  address: localhost:6379\nkeys:\n  key1: secret1\n  key2: 424242\nlogging:\n  level: info\n  pion_level: error\nroom:\n  auto_create: false\n",
+    )
+    .expect("valid");
+    assert_eq!(config.udp_port, 7882);
+    assert!(!config.cluster.room.auto_create);
+    assert_eq!(config.keys[0].key, "key1");
+    assert_eq!(config.secret_of("key2"), Some("424242"));
+    let ignored: Vec<_> = config.ignored.iter().map(|i| i.path.as_str()).collect();
+    assert_eq!(
+        ignored,
+        ["rtc.use_external_ip", "redis", "logging.pion_level"]
+    );
+}
+
+#[test]
+fn a_floating_address_is_nothing_elses() {
+    let text = |rtc: &str| format!("bind_addresses: [10.0.0.1]\nrtc:\n  node_ip: 10.0.0.2\n{rtc}");
+    let config = load(&text(
+        "  floating_ip: 10.0.0.9\n  floating_interface: eth1\n",
+    ))
+    .expect("valid");
+    let floating = config.floating.expect("one");
+    assert_eq!(floating.address.to_string(), "10.0.0.9");
+    assert_eq!(floating.means.interface.as_deref(), Some("eth1"));
+    assert!(load(&text("")).expect("valid").floating.is_none());
+    for (rtc, key) in [
+        ("  floating_ip: 10.0.0.1\n", "rtc.floating_ip"),
+        ("  floating_ip: 10.0.0.2\n", "rtc.floating_ip"),
+        ("  floating_ip: 0.0.0.0\n", "rtc.floating_ip"),
+        (
+            "  floating_ip: 10.0.0.9\n  udp_port: 0\n",
+            "rtc.floating_ip",
+        ),
+        ("  floating_command: /bin/move\n", "rtc.floating_command"),
+        ("  floating_interface: eth1\n", "rtc.floating_interface"),
+    ] {
+        let refused = load(&text(rtc)).expect_err(rtc).to_string();
+        assert!(refused.contains(key), "{refused}");
+    }
+}
+
+#[test]
+fn unknown_key_is_named_with_the_nearest() {
+    for (text, path, expected) in [
+        ("rtc:\n  udp_prot: 1\n", "rtc.udp_prot", "rtc.udp_port"),
+        ("prot: 1\n", "prot", "port"),
+        (
+            "cluster:\n  heartbeet: 1s\n",
+            "cluster.heartbeet",
+            "cluster.heartbeat",
+        ),
+        ("node_id: 3\n", "node_id", "cluster.node_id"),
+        ("seeds: []\n", "seeds", "cluster.seeds"),
+    ] {
+        match load(text) {
+            Err(ConfigError::UnknownKey {
+                path: named,
+                nearest,
+            }) => {
+                assert_eq!(named, path);
+                assert_eq!(nearest.as_deref(), Some(expected));
+            }
+            other => panic!("{text}: {other:?}"),
+        }
+    }
+    let far = load("zzzzqqq: 1\n").expect_err("unknown").to_string();
+    assert!(
+        far.contains("`zzzzqqq`") && far.contains("docs/config.md"),
+        "{far}"
+    );
+}
+
+#[test]
+fn wrong_values_name_their_key() {
+    for (text, part) in [
+        ("port: many\n", "`port`"),
+        ("rtc:\n  shards: 0\n", "`rtc.shards`"),
+        ("rtc:\n  udp_port: 70000\n", "`rtc.udp_port`"),
+        ("rtc:\n  udp_port: 7882-7883\n  shards: 4\n", "4 ports"),
+        ("cluster:\n  voters: 2\n", "1, 3, 5 or 7"),
+        ("cluster:\n  heartbeat: 50\n", "`cluster.heartbeat`"),
+        ("cluster:\n  heartbeat: 100ms\n", "twice"),
+        ("cluster:\n  secret: short\n", "16 characters"),
+        ("cluster:\n  bind: nowhere\n", "address:port"),
+        ("cluster: 7\n", "`cluster`"),
+        ("- a\n- b\n", "map of keys"),
+        ("admin:\n  tls:\n    cert_file: a\n", "`admin.tls`"),
+        ("signal:\n  ping_timeout: 1\n", "ping_interval"),
+    ] {
+        let error = load(text).expect_err(text).to_string();
+        assert!(error.contains(part), "{text}: {error}");
+    }
+}
+
+#[test]
+fn settings_that_look_closed_and_are_open_are_refused() {
+    for (text, parts) in [
+        ("admin:\n  token: ''\n", ["`admin.token`", "remove the key"]),
+        (
+            "admin:\n  token: '  '\n",
+            ["`admin.token`", "remove the key"],
+        ),
+        ("admin:\n  token:\n", ["`admin.token`", "remove the key"]),
+        ("admin:\n  token: x\n", ["`admin.token`", "8 characters"]),
+        (
+            "admin:\n  token_file: ''\n",
+            ["`admin.token_file`", "remove the key"],
+        ),
+        (
+            "cluster:\n  secret: ''\n",
+            ["`cluster.secret`", "remove the key"],
+        ),
+        (
+            "prometheus:\n  password: hush\n",
+            ["`prometheus.username`", "prometheus.password is set"],
+        ),
+        (
+            "prometheus:\n  username: me\n",
+            ["`prometheus.password`", "prometheus.username is set"],
+        ),
+        (
+            "prometheus:\n  username: me\n  password:\n",
+            ["`prometheus.password`", "remove the key"],
+        ),
+        ("keys:\n  one: x\n", ["API key `one`", "at least 6"]),
+        ("keys:\n  one: ''\n", ["`keys`", "must read"]),
+        (
+            "demo:\n  allow_kill: true\n",
+            ["`demo.allow_kill`", "demo.enabled"],
+        ),
+    ] {
+        let refused = load(text).expect_err(text).to_string();
+        for part in parts {
+            assert!(refused.contains(part), "{text}: {refused}");
+        }
+    }
+    let empty = |name: &str| (name == "FLOTILLA_ADMIN_TOKEN").then(String::new);
+    let refused = Config::load(None, None, &[], empty).expect_err("an empty variable");
+    assert!(refused.to_string().contains("`admin.token`"), "{refused}");
+}
+
+#[test]
+fn short_secrets_are_for_development_and_private_networks() {
+    let public: IpAddr = "1.2.3.4".parse().expect("is an address");
+    let private = [
+        "10.0.0.1",
+        "127.0.0.1",
+        "100.64.1.2",
+        "192.0.2.2",
+        "fd00::1",
+        "::ffff:192.168.1.1",
+    ]
+    .map(|address| address.parse::<IpAddr>().expect("is an address"));
+    let short = load("keys:\n  devkey: secret\n").expect("valid");
+    short.check_public(&private).expect("is private");
+    let refused = short
+        .check_public(&[private[0], public])
+        .expect_err("is public");
+    assert!(
+        refused.to_string().contains("API key `devkey`"),
+        "{refused}"
+    );
+    for text in [
+        "development: true\nkeys:\n  any: x\n",
+        "keys:\n  any: sixteen-letters-\n",
+    ] {
+        let config = load(text).expect(text);
+        config.check_public(&[public]).expect(text);
+    }
+}
+
+#[test]
+fn limits_of_a_node_are_its_own() {
+    let config = load(
+        "limit:\n  max_connections: 5\n  proxy_addresses: [10.0.0.0/8, '::1']\n  request_timeout: 3s\n",
+    )
+    .expect("valid");
+    assert_eq!(config.limit.max_connections, 5);
+    assert_eq!(config.limit.request_timeout, Duration::from_secs(3));
+    assert_eq!(config.limit.proxy_addresses.len(), 2);
+    let base = load("").expect("valid").cluster.hash();
+    assert_eq!(config.cluster.hash(), base);
+    for (text, part) in [
+        ("limit:\n  proxy_addresses: [nginx]\n", "`nginx`"),
+        ("limit:\n  read_timeout: 10ms\n", "`limit.read_timeout`"),
+        ("limit:\n  max_connections: -1\n", "`limit.max_connections`"),
+    ] {
+        let refused = load(text).expect_err(text).to_string();
+        assert!(refused.contains(part), "{text}: {refused}");
+    }
+}
+
+#[test]
+fn environment_lies_over_the_file() {
+    let environment = |name: &str| match name {
+        "LIVEKIT_PORT" => Some("1000".to_owned()),
+        "FLOTILLA_PORT" => Some("2000".to_owned()),
+        "LIVEKIT_KEYS" => Some("a: secret-a\nc: secret-c".to_owned()),
+        "FLOTILLA_CLUSTER_NODE_ID" => Some("7".to_owned()),
+        _ => None,
+    };
+    let config =
+        Config::load(None, Some("port: 1\nkeys:\n  x: y\n"), &[], environment).expect("valid");
+    assert_eq!((config.port, config.node_id), (2000, 7));
+    assert_eq!(config.secret_of("c"), Some("secret-c"));
+    assert_eq!(config.secret_of("x"), None);
+    let overridden = [("port", strict::scalar("3000"))];
+    let config = Config::load(None, None, &overridden, environment).expect("valid");
+    assert_eq!(config.port, 3000);
+}
+
+#[test]
+fn hash_covers_what_must_be_equal_and_nothing_else() {
+    let base = load("").expect("valid").cluster.hash();
+    assert_eq!(
+        base,
+        load("port: 99\nlimit:\n  num_participants: 3\n")
+            .expect("valid")
+            .cluster
+            .hash()
+    );
+    for text in [
+        "rtc:\n  shards: 2\n",
+        "cluster:\n  voters: 5\n",
+        "room:\n  empty_timeout: 1\n",
+    ] {
+        assert_ne!(base, load(text).expect("valid").cluster.hash(), "{text}");
+    }
+}
+
+#[test]
+fn table_names_each_key_once_and_none_is_both() {
+    let mut seen = BTreeSet::new();
+    for key in keys::all() {
+        assert!(seen.insert(key.path), "{} twice", key.path);
+        assert!(
+            keys::ignored().all(|(path, _)| path != key.path),
+            "{} is also ignored",
+            key.path
+        );
+    }
+}
+
+#[test]
+fn every_key_of_the_table_is_read() {
+    // A value of a type that no key has must be an error for each of them.
+    for key in keys::all().filter(|key| key.path != "keys") {
+        let mut root = serde_norway::Value::Null;
+        let wrong = serde_norway::from_str("{a: [b]}").expect("yaml");
+        strict::set(&mut root, key.path, wrong);
+        let text = serde_norway::to_string(&root).expect("yaml");
+        assert!(load(&text).is_err(), "{} is not read", key.path);
+    }
+}
+
+#[test]
+fn durations() {
+    for (text, expected) in [
+        ("50ms", Some(50)),
+        ("1.5s", Some(1500)),
+        ("1h30m", Some(5_400_000)),
+        ("5", None),
+        ("", None),
+        ("s", None),
+        ("5 parsecs", None),
+    ] {
+        assert_eq!(
+            value::parse_duration(text),
+            expected.map(Duration::from_millis),
+            "{text}"
+        );
+    }
+}
+
+/// The tables of `docs/operations.md`, "Limits", without their heads.
+fn table_of_limits() -> Vec<String> {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations.md");
+    let page = std::fs::read_to_string(path).expect("is readable");
+    let section = page
+        .split("\n## ")
+        .find(|section| section.starts_with("Limits"));
+    let rows = section.expect("there is one").lines();
+    let rows = rows.filter(|line| line.starts_with("| ") && !line.starts_with("| limit |"));
+    rows.map(str::to_owned).collect()
+}
+
+/// All sources in a folder, without tests and the demo page.
+fn sources(folder: &Path) -> String {
+    let mut all = String::new();
+    for entry in std::fs::read_dir(folder).expect("is readable") {
+        let path = entry.expect("is readable").path();
+        if path
+            .file_stem()
+            .is_some_and(|name| name == "tests" || name == "page")
+        {
+            continue;
+        }
+        if path.is_dir() {
+            all += &sources(&path);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            all += &std::fs::read_to_string(&path).expect("is readable");
+        }
+    }
+    all
+}
+
+/// What stands between backticks and is a name: of a key, or of a metric without its labels.
+fn names(row: &str) -> Vec<&str> {
+    let quoted = row.split('`').skip(1).step_by(2);
+    quoted
+        .map(|name| name.split('{').next().unwrap_or(name))
+        .collect()
+}
+
+#[test]
+fn the_table_of_limits_is_whole_and_names_what_exists() {
+    let rows = table_of_limits();
+    let named: BTreeSet<&str> = rows.iter().flat_map(|row| names(row)).collect();
+    for key in keys::all().filter(|key| key.path.starts_with("limit.")) {
+        assert!(named.contains(key.path), "{} is not in the table", key.path);
+    }
+    let metrics = include_str!("../node/telemetry.rs");
+    let folder = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name);
+    let sources = ["net", "node", "signal", "media"].map(|name| sources(&folder(name)));
+    for row in &rows {
+        let cells: Vec<&str> = row.split(" | ").collect();
+        assert_eq!(cells.len(), 4, "{row}");
+        for key in names(cells[1]) {
+            let is_key = keys::all().any(|known| known.path == key);
+            assert!(is_key, "`{key}` is no configuration key: {row}");
+        }
+        for metric in names(cells[2]) {
+            let quoted = format!("\"{metric}\"");
+            assert!(metrics.contains(&quoted), "`{metric}` is no metric: {row}");
+        }
+        for label in cells[2].split("=\"").skip(1) {
+            let quoted = format!("\"{}\"", label.split('"').next().unwrap_or_default());
+            let is_label = sources.iter().any(|sources| sources.contains(&quoted));
+            assert!(is_label, "{quoted} labels no metric: {row}");
+        }
+    }
+}
+
+#[test]
+fn the_migration_page_has_the_present_table_of_livekits_keys() {
+    let page = include_str!("../../docs/migrating-from-livekit.md");
+    let table = super::reference::livekit_table();
+    assert!(!table.contains("unknown"), "{table}");
+    assert!(
+        page.ends_with(&table),
+        "replace the table by `flotilla config-reference --livekit`"
+    );
+}
+
+#[test]
+fn variables_set_lists_and_those_without_effect_are_named() {
+    let variables = [
+        (
+            "LIVEKIT_WEBHOOK_URLS",
+            "https://a.example, https://b.example",
+        ),
+        ("REDIS_HOST", "redis:6379"),
+        (strict::LENIENT, "true"),
+    ];
+    let lookup = |name: &str| {
+        variables
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| (*value).to_owned())
+    };
+    let config = Config::load(None, Some("news: 1"), &[], lookup).expect("is valid");
+    assert_eq!(config.services.webhooks.all.len(), 2);
+    assert!(
+        config
+            .ignored
+            .iter()
+            .map(|key| &key.path)
+            .eq(["news", "redis"])
+    );
+    let named = [
+        "LIVEKIT_AUDIO_ACTIVE_LEVEL",
+        "LIVEKIT_API_KEY",
+        "LIVEKIT_PORT",
+    ]
+    .map(|name| Some(strict::ignored_variable(name)?.path));
+    assert_eq!(named, [Some("audio".to_owned()), None, None]);
+}

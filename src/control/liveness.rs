@@ -1,0 +1,13 @@
+//! Failure detection and fencing.
+//!
+//! [`table`] records the pings of other nodes. [`detector`] suspects silent nodes, and [`quorum`] decides
+//! whether enough nodes agree to declare one lost. [`fence`] renews this node's [`lease`], which expires before
+//! another node may take over. [`health`] detects faults of a node that still responds.
+
+mod delay;
+pub mod detector;
+pub mod fence;
+pub mod health;
+pub mod lease;
+pub mod quorum;
+pub mod table;

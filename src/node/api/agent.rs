@@ -1,0 +1,311 @@
+//! `/agent`: the WebSocket of an agent's worker. One task runs its [`WorkerSession`].
+//!
+//! The worker is in the log for as long as the connection lasts. See `docs/agents.md`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use axum::extract::ws::{Message as Frame, WebSocket, close_code};
+use axum::extract::{Query, State, WebSocketUpgrade};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use flotilla_model::agent::{AgentCommand, Load, Worker};
+use flotilla_model::command::{Command, Rejection};
+use flotilla_model::id::{UnixMillis, WorkerId};
+use flotilla_raft::ProposeError;
+use flotilla_signal::agent::{Step, WorkerSession, may_register};
+use flotilla_signal::id_source::IdSource;
+use flotilla_signal::proto::server_message::Message;
+use flotilla_signal::proto::{ServerMessage, WorkerMessage};
+use flotilla_signal::token::{self, Claims};
+use prost::Message as _;
+use serde::Deserialize;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::{info, warn};
+
+use super::{Shared, bearer, text};
+use crate::clock::wall_clock_ms;
+use crate::inbox::connection::close;
+use crate::proposal::new_request;
+
+/// For the registration, as with LiveKit, and for each write.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// A worker that is silent for this long gets a ping.
+const PING_AFTER: Duration = Duration::from_secs(5);
+/// Pings without an answer after which the connection ends.
+const PINGS_MAX: u32 = 2;
+/// Least time between two entries about one worker's load.
+const LOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// Reports of one worker that may wait for the log, and for how long each.
+const REPORTS_MAX: usize = 10_000;
+const REPORT_WITHIN: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+#[derive(Deserialize)]
+pub(super) struct Parameters {
+    access_token: Option<String>,
+}
+
+pub(super) async fn open(
+    State(shared): State<Arc<Shared>>,
+    Query(query): Query<Parameters>,
+    headers: HeaderMap,
+    upgrade: WebSocketUpgrade,
+) -> Response {
+    let given = query
+        .access_token
+        .as_deref()
+        .unwrap_or_else(|| bearer(&headers));
+    let claims = match token::verify(
+        given,
+        &shared.sessions.config.keys,
+        UnixMillis(wall_clock_ms()),
+    ) {
+        Ok(claims) if may_register(&claims) => claims,
+        Ok(_) => return text(401, "a worker needs a token with the grant `agent`"),
+        Err(error) => return text(401, error.to_string()),
+    };
+    if !shared.is_open() {
+        return text(
+            503,
+            "this node or its region is out of service; connect to another node",
+        );
+    }
+    if let Err(refusal) = shared.joins.take() {
+        return text(refusal.status, refusal.text);
+    }
+    let limit = shared.config.services.worker_message_bytes_max;
+    let upgrade = upgrade.max_message_size(limit).max_frame_size(limit);
+    upgrade.on_upgrade(move |socket| {
+        WorkerTask {
+            shared,
+            socket,
+            reports: JoinSet::new(),
+        }
+        .run(claims)
+    })
+}
+
+struct WorkerTask {
+    shared: Arc<Shared>,
+    socket: WebSocket,
+    /// Proposals and their replies. A job in an unreachable region must not hold up the others.
+    reports: JoinSet<Result<Option<Box<Message>>, ProposeError>>,
+}
+
+impl WorkerTask {
+    async fn run(mut self, claims: Claims) {
+        let id = WorkerId(IdSource::new(rand::random()).sid("AW_"));
+        let error = match self.register(id.clone(), &claims).await {
+            Ok(session) => {
+                let Err(error) = self.serve(session).await;
+                error
+            }
+            Err(error) => {
+                warn!(error = format!("{error:#}"), "a worker could not register");
+                // Python workers reconnect without a pause if the upgrade has succeeded.
+                sleep(LOAD_INTERVAL).await;
+                error
+            }
+        };
+        let reason = format!("{error:#}");
+        info!(worker = %id, reason, "a worker's connection has ended");
+        let Self {
+            shared,
+            mut socket,
+            reports,
+        } = self;
+        let closing = async move { close(&mut socket, close_code::ERROR, &reason).await };
+        let removing = async {
+            // A job's last report counts only while the log has its worker.
+            let _ = timeout(PATIENCE, reports.join_all()).await;
+            remove(&shared, id).await;
+        };
+        tokio::join!(closing, removing);
+    }
+
+    async fn register(&mut self, id: WorkerId, claims: &Claims) -> anyhow::Result<WorkerSession> {
+        let first = async {
+            loop {
+                if let Some(first) = decode(self.socket.recv().await)? {
+                    return anyhow::Ok(first);
+                }
+            }
+        };
+        let first = timeout(PATIENCE, first)
+            .await
+            .ok()
+            .context("no registration within 10 s")??;
+        let Shared {
+            sessions,
+            node,
+            group,
+            ..
+        } = &*self.shared;
+        let session = WorkerSession::register(id.clone(), claims, sessions.config.clone(), first)
+            .map_err(anyhow::Error::msg)?;
+        let boot = group
+            .state()
+            .nodes
+            .get(node)
+            .context("this node was removed")?
+            .boot;
+        let worker = Worker {
+            node: *node,
+            boot,
+            pool: session.pool.clone(),
+            load: Load::default(),
+        };
+        // Other regions must know the worker before it claims their jobs.
+        sessions
+            .remote
+            .propose(new_request(), AgentCommand::AddWorker(id, worker).into())
+            .await?;
+        info!(worker = %session.id, agent = session.pool.agent_name, kind = ?session.pool.kind, "a worker has registered");
+        self.send(session.registered()).await?;
+        Ok(session)
+    }
+
+    async fn serve(&mut self, mut session: WorkerSession) -> anyhow::Result<Infallible> {
+        let group = self.shared.group.clone();
+        let (mut ping_at, mut load_at, mut pings) =
+            (Instant::now() + PING_AFTER, Instant::now(), 0);
+        loop {
+            let state = group.state();
+            ensure!(
+                state.agents.workers.contains_key(&session.id),
+                "this node is out of service"
+            );
+            for message in session.follow(&state) {
+                self.send(message).await?;
+            }
+            let load = session.load_update(&state);
+            drop(state);
+            tokio::select! {
+                frame = self.socket.recv() => {
+                    let now = UnixMillis(wall_clock_ms());
+                    let steps = decode(frame)?.map(|message| session.handle(now, &group.state(), message));
+                    for step in steps.unwrap_or_default() {
+                        self.carry_out(step).await?;
+                    }
+                    (ping_at, pings) = (Instant::now() + PING_AFTER, 0);
+                }
+                // After an error, the worker names its jobs again on its next connection.
+                Some(reply) = self.reports.join_next() => if let Some(reply) = reply?? {
+                    self.send(*reply).await?;
+                },
+                () = group.wait_for(|state| session.has_job_changes(state) || !state.agents.workers.contains_key(&session.id)) => {}
+                Some(load) = async { let load = load?; sleep_until(load_at).await; Some(load) } => {
+                    // The next turn tries again.
+                    let _ = group.propose(new_request(), load.into()).await;
+                    load_at = Instant::now() + LOAD_INTERVAL;
+                }
+                () = sleep_until(ping_at) => {
+                    ensure!(pings < PINGS_MAX, "the worker answers no ping");
+                    (ping_at, pings) = (Instant::now() + PING_AFTER, pings + 1);
+                    self.write(Frame::Ping(Default::default())).await?;
+                }
+            }
+        }
+    }
+
+    async fn carry_out(&mut self, step: Step) -> anyhow::Result<()> {
+        match step {
+            Step::Send(message) => self.send(*message).await?,
+            Step::Propose {
+                command,
+                applied,
+                refused,
+            } => {
+                ensure!(self.reports.len() < REPORTS_MAX, "too many reports at once");
+                let shared = self.shared.clone();
+                self.reports.spawn(async move {
+                    match propose(&shared, command.into(), refused.is_some()).await {
+                        Ok(()) => Ok(applied),
+                        Err(ProposeError::Rejected(_)) => Ok(refused),
+                        Err(error) => Err(error),
+                    }
+                });
+            }
+            Step::Discard(reason) => {
+                let discards = &self.shared.metrics.services.worker_discards;
+                discards.with_label_values(&[reason]).inc();
+            }
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, message: Message) -> anyhow::Result<()> {
+        self.write(Frame::Binary(
+            ServerMessage {
+                message: Some(message),
+            }
+            .encode_to_vec()
+            .into(),
+        ))
+        .await
+    }
+
+    async fn write(&mut self, frame: Frame) -> anyhow::Result<()> {
+        Ok(timeout(PATIENCE, self.socket.send(frame))
+            .await
+            .ok()
+            .context("the worker does not read")??)
+    }
+}
+
+fn decode(frame: Option<Result<Frame, axum::Error>>) -> anyhow::Result<Option<WorkerMessage>> {
+    match frame.transpose()? {
+        Some(Frame::Binary(bytes)) => Ok(Some(WorkerMessage::decode(bytes)?)),
+        Some(Frame::Ping(_) | Frame::Pong(_)) => Ok(None),
+        Some(Frame::Text(_)) => bail!("messages must be binary protobuf"),
+        Some(Frame::Close(_)) | None => bail!("closed by the worker"),
+    }
+}
+
+/// Proposes a report in the region that schedules its job.
+async fn propose(shared: &Shared, command: Command, is_claim: bool) -> Result<(), ProposeError> {
+    let (mut request, began) = (new_request(), Instant::now());
+    loop {
+        let is_remote = shared.group.state().serving_region(&command).is_some();
+        let result = if is_remote {
+            shared
+                .sessions
+                .remote
+                .propose(request, command.clone())
+                .await
+                .map(drop)
+        } else {
+            shared
+                .group
+                .propose(request, command.clone())
+                .await
+                .map(drop)
+        };
+        match result {
+            // That region may not have imported the worker yet.
+            Err(ProposeError::Rejected(Rejection::StaleSession))
+                if is_remote && is_claim && began.elapsed() < PATIENCE =>
+            {
+                request = new_request()
+            }
+            Ok(()) | Err(ProposeError::Rejected(_)) => return result,
+            Err(_) if began.elapsed() > REPORT_WITHIN => return result,
+            Err(_) => {}
+        }
+        sleep(RETRY_AFTER).await;
+    }
+}
+
+/// Also after a registration that has timed out, because the log may have it.
+async fn remove(shared: &Shared, id: WorkerId) {
+    let command = Command::from(AgentCommand::RemoveWorker(id));
+    while let Err(error) = shared.group.propose(new_request(), command.clone()).await
+        && !matches!(error, ProposeError::Stopped | ProposeError::NotYet { .. })
+    {
+        sleep(RETRY_AFTER).await;
+    }
+}

@@ -1,0 +1,181 @@
+//! Reads the body of a request: bounded in bytes and time, and in memory for all clients together.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use flotilla_config::Config;
+use flotilla_net::memory::{Budget, Share};
+use futures_util::StreamExt as _;
+use thiserror::Error;
+use tokio::time::Instant;
+
+use crate::telemetry::Metrics;
+
+/// Slowest sender that is waited for, in bytes per second.
+const RATE_MIN: usize = 8 * 1024;
+
+/// Bytes of a refused request's body that are read.
+const DISCARDED_MAX: usize = 64 * 1024;
+/// How long they may take.
+const DISCARD_MAX: Duration = Duration::from_secs(1);
+
+/// Reads the body of a refused request away while the response leaves. If the body is short, the client can use its
+/// connection again; otherwise the connection closes.
+pub fn discard(body: Body) {
+    let reading = async {
+        let (mut parts, mut left) = (body.into_data_stream(), DISCARDED_MAX);
+        while let Some(Ok(part)) = parts.next().await {
+            match left.checked_sub(part.len()) {
+                Some(rest) => left = rest,
+                None => return,
+            }
+        }
+    };
+    tokio::spawn(tokio::time::timeout(DISCARD_MAX, reading));
+}
+
+/// Bounds of bodies.
+#[derive(Clone)]
+pub struct Bodies {
+    /// Largest one.
+    bytes_max: usize,
+    /// Longest pause.
+    pause_max: Duration,
+    /// For all that are being received.
+    memory: Budget,
+    metrics: Arc<Metrics>,
+}
+
+/// Why a body was not read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum BodyError {
+    /// It has more bytes than allowed.
+    #[error("the request body is larger than {0} bytes (limit.max_api_request_body_size)")]
+    TooLarge(usize),
+    /// It pauses, or trickles.
+    #[error("the request body took too long to arrive")]
+    TooSlow,
+    /// Other clients send so much at present.
+    #[error("this node receives too many large requests at present; try again")]
+    NoMemory,
+    /// The connection broke.
+    #[error("the request body ended early")]
+    Broken,
+}
+
+impl BodyError {
+    fn label(self) -> &'static str {
+        match self {
+            Self::TooLarge(_) => "body_too_large",
+            Self::TooSlow => "body_too_slow",
+            Self::NoMemory => "request_memory",
+            Self::Broken => "body_broken",
+        }
+    }
+}
+
+impl Bodies {
+    /// Bounds as configured; `memory` is shared with the headers of requests.
+    #[must_use]
+    pub fn new(config: &Config, memory: Budget, metrics: Arc<Metrics>) -> Self {
+        let bytes_max = config.cluster.limit.max_api_request_body_size;
+        Self {
+            bytes_max: if bytes_max == 0 {
+                usize::MAX
+            } else {
+                bytes_max
+            },
+            pause_max: config.limit.request_timeout,
+            memory,
+            metrics,
+        }
+    }
+
+    /// The whole body, and its share of the memory: keep it for as long as the bytes.
+    ///
+    /// # Errors
+    /// Why it was given up; also counted.
+    pub async fn read(&self, body: Body) -> Result<(Vec<u8>, Share), BodyError> {
+        let read = self.read_all(body).await;
+        if let Err(error) = &read {
+            self.metrics
+                .requests_refused
+                .with_label_values(&[error.label()])
+                .inc();
+        }
+        read
+    }
+
+    async fn read_all(&self, body: Body) -> Result<(Vec<u8>, Share), BodyError> {
+        let begun = Instant::now();
+        let (mut bytes, mut memory) = (Vec::new(), self.memory.share());
+        let mut parts = body.into_data_stream();
+        loop {
+            let allowed = Duration::from_secs((bytes.len() / RATE_MIN) as u64) + self.pause_max;
+            let due = (begun + allowed).min(Instant::now() + self.pause_max);
+            let part = match tokio::time::timeout_at(due, parts.next()).await {
+                Ok(Some(part)) => part.map_err(|_| BodyError::Broken)?,
+                Ok(None) => return Ok((bytes, memory)),
+                Err(_) => return Err(BodyError::TooSlow),
+            };
+            if part.len() > self.bytes_max - bytes.len() {
+                return Err(BodyError::TooLarge(self.bytes_max));
+            }
+            if !memory.grow(part.len()) {
+                return Err(BodyError::NoMemory);
+            }
+            bytes.extend_from_slice(&part);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use axum::body::Bytes;
+    use flotilla_model::id::NodeId;
+    use futures_util::stream;
+
+    use super::*;
+
+    fn bodies(memory: &Budget) -> Bodies {
+        let text = "limit:\n  max_api_request_body_size: 1000\n  request_timeout: 2s\n";
+        let config = Config::load(None, Some(text), &[], |_| None).expect("valid");
+        let metrics = Metrics::new(NodeId(1)).expect("no clash");
+        Bodies::new(&config, memory.clone(), metrics)
+    }
+
+    fn parts(count: usize, pause: Duration) -> Body {
+        let parts = stream::iter(0..count).then(move |_| async move {
+            tokio::time::sleep(pause).await;
+            Ok::<_, Infallible>(Bytes::from_static(&[7; 100]))
+        });
+        Body::from_stream(parts)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bodies_are_bounded_in_bytes_time_and_memory() {
+        let memory = Budget::new(1500);
+        let bodies = bodies(&memory);
+        let quick = Duration::from_millis(1);
+        let (bytes, share) = bodies.read(parts(10, quick)).await.expect("fits");
+        assert_eq!((bytes.len(), memory.used()), (1000, 1000));
+        let refused = async |body| bodies.read(body).await.map(drop).expect_err("is refused");
+        assert_eq!(refused(parts(10, quick)).await, BodyError::NoMemory);
+        assert_eq!(memory.used(), 1000, "what was refused gives back");
+        drop(share);
+        assert_eq!(refused(parts(11, quick)).await, BodyError::TooLarge(1000));
+        assert_eq!(
+            refused(parts(1, Duration::from_secs(3))).await,
+            BodyError::TooSlow
+        );
+        // No pause is too long here, but the whole would go on for ever.
+        assert_eq!(
+            refused(parts(9, Duration::from_secs(1))).await,
+            BodyError::TooSlow
+        );
+        assert_eq!(memory.used(), 0);
+    }
+}

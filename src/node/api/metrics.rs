@@ -1,0 +1,110 @@
+//! `/metrics` on its own port, with a password if one is configured.
+//!
+//! The text is written beside the runtime, once for all that ask at the same time: scrapes, however many, hold
+//! up nothing else.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use flotilla_config::Secret;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::telemetry::Metrics;
+
+struct Shared {
+    metrics: Arc<Metrics>,
+    authorization: Option<String>,
+    /// The latest text and when its writing began. The lock is held while it is written, so that scrapes that
+    /// come meanwhile wait for one text.
+    page: Mutex<Option<(Instant, Bytes)>>,
+}
+
+/// Routes of the metrics port.
+pub fn router(metrics: Arc<Metrics>, auth: Option<&(String, Secret)>) -> Router {
+    let authorization = auth.map(|(user, password)| {
+        format!(
+            "Basic {}",
+            STANDARD.encode(format!("{user}:{}", password.0))
+        )
+    });
+    Router::new()
+        .route("/metrics", get(show))
+        .route("/", get(show))
+        .with_state(Arc::new(Shared {
+            metrics,
+            authorization,
+            page: Mutex::new(None),
+        }))
+}
+
+async fn show(State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Response {
+    let given = headers
+        .get(header::AUTHORIZATION)
+        .map(axum::http::HeaderValue::as_bytes);
+    if let Some(expected) = &shared.authorization
+        && !given.is_some_and(|given| {
+            aws_lc_rs::constant_time::verify_slices_are_equal(given, expected.as_bytes()).is_ok()
+        })
+    {
+        return (
+            StatusCode::UNAUTHORIZED,
+            [(header::WWW_AUTHENTICATE, "Basic realm=\"metrics\"")],
+        )
+            .into_response();
+    }
+    match shared.page(Instant::now()).await {
+        Some(page) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], page).into_response(),
+        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}
+
+impl Shared {
+    /// The text, as it was at `asked` or later.
+    async fn page(&self, asked: Instant) -> Option<Bytes> {
+        let mut page = self.page.lock().await;
+        if let Some((begun, text)) = &*page
+            && *begun >= asked
+        {
+            return Some(text.clone());
+        }
+        let (begun, metrics) = (Instant::now(), self.metrics.clone());
+        let text = tokio::task::spawn_blocking(move || metrics.render()).await;
+        let text = Bytes::from(text.ok()?);
+        *page = Some((begun, text.clone()));
+        Some(text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_model::id::NodeId;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn scrapes_at_the_same_time_share_one_text() {
+        let shared = Shared {
+            metrics: Metrics::new(NodeId(1)).expect("no clash"),
+            authorization: None,
+            page: Mutex::new(None),
+        };
+        let asked = Instant::now();
+        let first = shared.page(asked).await.expect("is written");
+        shared.metrics.rooms.set(5);
+        let second = shared.page(asked).await.expect("is written");
+        assert_eq!(first.as_ptr(), second.as_ptr(), "the same bytes");
+        let later = shared.page(Instant::now()).await.expect("is written");
+        assert!(
+            String::from_utf8_lossy(&later).contains("} 5"),
+            "a new text"
+        );
+    }
+}

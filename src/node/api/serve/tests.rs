@@ -1,0 +1,300 @@
+//! Ports over real sockets, with clients that do less than they should.
+
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::ws::{Message as Frame, WebSocketUpgrade};
+use axum::routing::{any, get, post};
+use bytes::Bytes;
+use flotilla_config::NodeLimits;
+use flotilla_model::id::NodeId;
+use flotilla_net::memory::Budget;
+use flotilla_net::tcp::limiter::{Bounds, Places};
+use futures_util::{SinkExt as _, StreamExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_tungstenite::tungstenite::Message;
+
+use super::*;
+use crate::api;
+use crate::telemetry::Metrics;
+
+const PATIENCE: Duration = Duration::from_secs(20);
+
+struct Server {
+    address: SocketAddr,
+    metrics: Arc<Metrics>,
+    places: Places,
+    /// Binary messages to `/socket`.
+    heard: Arc<Mutex<Vec<Bytes>>>,
+}
+
+impl Server {
+    /// Answers `/` at once, `/refused` before the body, `/large` with much, `/never` not at all, and
+    /// `/socket` with an echo of text.
+    async fn start(connections: usize, limits: &NodeLimits) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("is bound");
+        let metrics = Metrics::new(NodeId(1)).expect("no clash");
+        let places = Places::new(Bounds {
+            connections,
+            per_address: 0,
+            proxies: Vec::new(),
+        });
+        let memory = Budget::new(limits.max_request_memory);
+        let (of_port, counters) = (places.clone(), metrics.for_ports());
+        let port = Port::http(
+            listener,
+            "http",
+            of_port,
+            memory,
+            limits.timeouts(),
+            counters,
+        );
+        let heard = Arc::new(Mutex::new(Vec::new()));
+        let of_socket = heard.clone();
+        let echo = async move |upgrade: WebSocketUpgrade| {
+            upgrade.on_upgrade(async move |mut socket| {
+                while let Some(Ok(message)) = socket.recv().await {
+                    match message {
+                        Frame::Binary(bytes) => of_socket.lock().expect("whole").push(bytes),
+                        other => drop(socket.send(other).await),
+                    }
+                }
+            })
+        };
+        let router = Router::new()
+            .route("/", get(async || "here"))
+            .route("/large", get(async || vec![7_u8; 64 << 20]))
+            .route(
+                "/refused",
+                post(async |body: Body| {
+                    api::discard(body);
+                    "refused"
+                }),
+            )
+            .route("/never", get(std::future::pending::<()>))
+            .route("/socket", any(echo));
+        tokio::spawn(api::serve(port, router, limits.request_timeout));
+        Self {
+            address,
+            metrics,
+            places,
+            heard,
+        }
+    }
+
+    async fn connect(&self) -> TcpStream {
+        TcpStream::connect(self.address).await.expect("connects")
+    }
+
+    /// Sends this much and returns what comes back until the connection ends.
+    async fn ask(&self, request: &str) -> String {
+        let mut stream = self.connect().await;
+        let _ = stream.write_all(request.as_bytes()).await;
+        let mut answer = Vec::new();
+        let reading = stream.read_to_end(&mut answer);
+        let _ = tokio::time::timeout(PATIENCE, reading).await.expect("ends");
+        String::from_utf8(answer).expect("text")
+    }
+
+    async fn until(&self, condition: impl Fn(&Self) -> bool) {
+        let waiting = async {
+            while !condition(self) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, waiting)
+            .await
+            .expect("in time");
+    }
+
+    fn closed(&self, reason: &'static str) -> u64 {
+        let family = &self.metrics.connections_closed;
+        family.with_label_values(&[reason]).get()
+    }
+}
+
+fn hasty() -> NodeLimits {
+    NodeLimits {
+        request_timeout: Duration::from_millis(300),
+        read_timeout: Duration::from_millis(300),
+        ..NodeLimits::default()
+    }
+}
+
+const LAST: &str = "GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+
+#[tokio::test]
+async fn idle_connections_do_not_lock_clients_out() {
+    let server = Server::start(10, &NodeLimits::default()).await;
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        idle.push(server.connect().await);
+    }
+    for _ in 0..20 {
+        assert!(server.ask(LAST).await.ends_with("here"));
+    }
+    // Those that made room are gone, and told apart from those that ended by themselves.
+    server.until(|server| server.places.open() <= 10).await;
+    assert!(server.closed("made_room") >= 90);
+}
+
+#[tokio::test]
+async fn a_full_port_says_so() {
+    let server = Server::start(2, &NodeLimits::default()).await;
+    let mut busy = Vec::new();
+    for _ in 0..2 {
+        let mut stream = server.connect().await;
+        let request = b"GET /never HTTP/1.1\r\nhost: x\r\n\r\n";
+        stream.write_all(request).await.expect("is sent");
+        busy.push(stream);
+    }
+    // Until their requests have been read, they could still make room.
+    server
+        .until(|server| server.places.open() == 2 && server.places.waiting() == 0)
+        .await;
+    let answer = server.ask(LAST).await;
+    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    assert!(answer.ends_with("or another node"), "{answer}");
+    let refused = &server.metrics.connections_refused;
+    assert_eq!(refused.with_label_values(&["http", "connections"]).get(), 1);
+    drop(busy);
+    server.until(|server| server.places.open() == 0).await;
+    assert!(server.ask(LAST).await.ends_with("here"));
+}
+
+#[tokio::test]
+async fn headers_that_never_end_end_the_connection() {
+    let server = Server::start(10, &hasty()).await;
+    for begun in ["", "GET / HTT", "GET / HTTP/1.1\r\nhost: x\r\n"] {
+        assert_eq!(server.ask(begun).await, "", "{begun:?}");
+    }
+    server
+        .until(|server| server.closed("headers_too_slow") == 3)
+        .await;
+    server.until(|server| server.places.open() == 0).await;
+}
+
+#[tokio::test]
+async fn a_client_that_stops_reading_is_cut_off_and_a_slow_one_is_not() {
+    let server = Server::start(10, &hasty()).await;
+    let request = b"GET /large HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+    let mut deaf = server.connect().await;
+    deaf.write_all(request).await.expect("is sent");
+    server
+        .until(|server| server.closed("not_reading") == 1)
+        .await;
+
+    let mut slow = server.connect().await;
+    slow.write_all(request).await.expect("is sent");
+    let (mut part, mut read) = (vec![0; 4 << 20], 0);
+    loop {
+        let count = slow.read(&mut part).await.expect("goes on");
+        if count == 0 {
+            break;
+        }
+        read += count;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(read > 64 << 20, "{read}");
+    assert_eq!(server.closed("not_reading"), 1);
+}
+
+#[tokio::test]
+async fn a_quiet_websocket_stays_open() {
+    let server = Server::start(1, &hasty()).await;
+    let url = format!("ws://{}/socket", server.address);
+    let (mut socket, _) = tokio_tungstenite::client_async(url, server.connect().await)
+        .await
+        .expect("upgrades");
+    tokio::time::sleep(Duration::from_millis(700)).await;
+    // Nor does it make room.
+    assert!(server.ask(LAST).await.starts_with("HTTP/1.1 503 "));
+    socket
+        .send(Message::text("still here"))
+        .await
+        .expect("open");
+    let echo = tokio::time::timeout(PATIENCE, socket.next()).await;
+    let echo = echo.expect("in time").expect("open").expect("a message");
+    assert_eq!(echo, Message::text("still here"));
+}
+
+#[tokio::test]
+async fn the_last_message_of_a_client_that_leaves_arrives() {
+    let server = Server::start(10, &NodeLimits::default()).await;
+    let url = format!("ws://{}/socket", server.address);
+    let stream = server.connect().await;
+    let client = tokio_tungstenite::client_async(url, stream).await;
+    let (mut client, _) = client.expect("upgrades");
+    // By now the server's kernel expects to send an answer along with each acknowledgement.
+    for _ in 0..20 {
+        client.send(Message::text("ping")).await.expect("sent");
+        client.next().await.expect("open").expect("an echo");
+    }
+    client.send(Message::text("unread")).await.expect("sent");
+    client.get_ref().peek(&mut [0]).await.expect("arrives");
+    client.send(Message::binary("first")).await.expect("sent");
+    server
+        .until(|server| server.heard.lock().expect("whole").len() == 1)
+        .await;
+    // The client's kernel keeps this until the first is acknowledged, or throws it away when the connection closes.
+    client.send(Message::binary("last")).await.expect("sent");
+    drop(client);
+    server
+        .until(|server| server.heard.lock().expect("whole").len() == 2)
+        .await;
+}
+
+#[tokio::test]
+async fn large_headers_share_a_memory() {
+    let limits = NodeLimits {
+        max_request_memory: 40_000,
+        ..NodeLimits::default()
+    };
+    let server = Server::start(10, &limits).await;
+    let with_header = |bytes: usize| {
+        let name = "x".repeat(bytes);
+        format!("GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ntoken: {name}\r\n\r\n")
+    };
+    assert!(server.ask(&with_header(30_000)).await.ends_with("here"));
+    assert!(
+        server.ask(&with_header(30_000)).await.ends_with("here"),
+        "is given back"
+    );
+    assert_eq!(server.ask(&with_header(200_000)).await, "");
+    assert_eq!(server.closed("request_memory"), 1);
+}
+
+/// Clients that keep connections send the next request on the same one.
+#[tokio::test]
+async fn a_refused_request_does_not_cost_the_connection() {
+    let server = Server::start(10, &NodeLimits::default()).await;
+    let mut stream = server.connect().await;
+    let head = b"POST /refused HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n";
+    stream.write_all(head).await.expect("is sent");
+    let (mut answer, mut part) = (Vec::new(), [0; 1024]);
+    while !answer.ends_with(b"refused") {
+        let count = stream.read(&mut part).await.expect("an answer");
+        assert!(count > 0, "the connection is open");
+        answer.extend_from_slice(&part[..count]);
+    }
+    stream.write_all(b"0123456789").await.expect("is sent");
+    stream.write_all(LAST.as_bytes()).await.expect("is sent");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.expect("an answer");
+    assert!(answer.ends_with("here"), "{answer}");
+}
+
+#[tokio::test]
+async fn headers_have_an_end() {
+    let server = Server::start(10, &NodeLimits::default()).await;
+    let endless = format!("GET / HTTP/1.1\r\ntoken: {}", "x".repeat(2 << 20));
+    server.ask(&endless).await;
+    server
+        .until(|server| server.closed("headers_too_large") == 1)
+        .await;
+}

@@ -1,0 +1,327 @@
+//! The server API: `POST /twirp/livekit.<Service>/<Method>`, protobuf or JSON.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::post;
+use flotilla_model::command::{Command, Rejection, Reply};
+use flotilla_model::id::{RequestId, UnixMillis};
+use flotilla_raft::ProposeError;
+use flotilla_signal::api::rpc::Rpc;
+use flotilla_signal::api::{self, ApiError, ApiRequest, Call, Code, Format, SendData, dispatch};
+use flotilla_signal::id_source::IdSource;
+use flotilla_signal::session::CommitError;
+use flotilla_signal::token::{self, Claims};
+use rand::RngCore as _;
+use sha2::{Digest as _, Sha256};
+use tokio::time::{sleep, timeout};
+
+use super::body::{BodyError, discard};
+use super::{Shared, bearer};
+use crate::clock::wall_clock_ms;
+use crate::proposal::new_request;
+use crate::receipt::Pending;
+use crate::telemetry::{known_label, status_label};
+
+/// How long a call waits for a moved participant to join its new room.
+const ARRIVAL_MAX: Duration = Duration::from_secs(10);
+/// Header by which LiveKit's server SDKs name all attempts of one call.
+const REQUEST_ID: &str = "x-livekit-request-id";
+/// Header by which a caller asks that its change survives the loss of a region.
+const DURABILITY: &str = "x-flotilla-durability";
+
+pub(super) fn routes() -> Router<Arc<Shared>> {
+    Router::new()
+        .route("/twirp/{*path}", post(call))
+        // SDKs given a URL that ends with a slash ask for a double one.
+        .route("//twirp/{*path}", post(call))
+}
+
+async fn call(
+    State(shared): State<Arc<Shared>>,
+    Path(path): Path<String>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let started = Instant::now();
+    let mut parts = path.split('/').filter(|part| !part.is_empty());
+    let (service, method) = (
+        parts.next().unwrap_or_default(),
+        parts.next().unwrap_or_default(),
+    );
+    let result = answer(&shared, service, method, &headers, body).await;
+    let (name, methods) = service_of(method);
+    let label = known_label(method, methods);
+    let (status, code) = match &result {
+        Ok(_) => ("success", 200),
+        Err(error) => ("failure", error.status()),
+    };
+    shared
+        .metrics
+        .twirp_requests
+        .with_label_values(&[name, label, status, status_label(code)])
+        .inc();
+    shared
+        .metrics
+        .twirp_latency
+        .with_label_values(&[name, label, status])
+        .observe(started.elapsed().as_secs_f64() * 1000.0);
+    match result {
+        Ok((format, body)) => respond(200, format.content_type(), body),
+        Err(error) => respond(error.status(), "application/json", error.body()),
+    }
+}
+
+/// The service that has a method, and all its methods.
+fn service_of(method: &str) -> (&'static str, &'static [&'static str]) {
+    if dispatch::METHODS.contains(&method) {
+        ("AgentDispatchService", dispatch::METHODS)
+    } else {
+        ("RoomService", api::room::METHODS)
+    }
+}
+
+fn respond(status: u16, content_type: &'static str, body: Vec<u8>) -> Response {
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let content_type = HeaderValue::from_static(content_type);
+    (status, [(header::CONTENT_TYPE, content_type)], body).into_response()
+}
+
+async fn answer(
+    shared: &Shared,
+    service: &str,
+    method: &str,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<(Format, Vec<u8>), ApiError> {
+    let route = format!("POST /twirp/{service}/{method}");
+    // Before the body: strangers have nothing to send.
+    let (format, claims) = match admit(shared, (service, method), &route, headers) {
+        Ok(admitted) => admitted,
+        Err(error) => {
+            discard(body);
+            return Err(error);
+        }
+    };
+    let (body, _memory) = shared.bodies.read(body).await.map_err(|error| {
+        let code = match error {
+            BodyError::NoMemory => Code::Unavailable,
+            BodyError::TooLarge(_) | BodyError::TooSlow | BodyError::Broken => Code::Malformed,
+        };
+        ApiError::new(code, error.to_string())
+    })?;
+    let mut seed = [0; 32];
+    rand::rng().fill_bytes(&mut seed);
+    let request_id = request_id(headers, &claims, method);
+    let request = ApiRequest {
+        method,
+        format,
+        body: &body,
+        claims: &claims,
+        config: &shared.sessions.config,
+        request_id,
+        now: shared.group.time(),
+    };
+    let call =
+        api::parse(&request, &mut IdSource::new(seed)).map_err(|error| error.with_route(&route))?;
+    let id = request_id.unwrap_or_else(new_request);
+    let body = match call {
+        Call::Propose {
+            command,
+            after,
+            answer,
+        } => {
+            check_rate(shared, &command)?;
+            let needs_copy = needs_copy(shared, headers)?;
+            // A copy of the second change includes the first. A missing copy must not stop a revocation.
+            let mut result = propose(shared, id, command, needs_copy && after.is_none()).await;
+            if let Some(after) = after.filter(|_| !is_unavailable(&result)) {
+                #[cfg(feature = "planted-bugs")]
+                let after = without_revocation(after);
+                let after = propose(shared, second(id), after, needs_copy).await;
+                // The caller is to ask again until both are done.
+                if is_unavailable(&after) {
+                    result = after;
+                }
+            }
+            let body = answer.finish(result.as_ref())?;
+            let shown = timeout(
+                ARRIVAL_MAX,
+                shared.group.wait_for(|state| answer.is_visible_in(state)),
+            )
+            .await;
+            shown.map_err(|_| {
+                ApiError::new(
+                    Code::DeadlineExceeded,
+                    "the participant has not joined the destination room yet",
+                )
+            })?;
+            body
+        }
+        Call::Dispatch(call) => {
+            let before = read(shared).await?;
+            if let Some(command) = call.command.clone() {
+                check_rate(shared, &command)?;
+                propose(shared, id, command, needs_copy(shared, headers)?)
+                    .await
+                    .map_err(|error| ApiError::from(&error))?;
+            }
+            call.finish(&request, &before, &shared.group.state())?
+        }
+        Call::Rpc(rpc) => perform_rpc(shared, &rpc).await?,
+        Call::Read(query) => query.run(&*read(shared).await?)?,
+        Call::Send(send) => send_data(shared, &send).await?,
+    };
+    Ok((format, body))
+}
+
+/// What a request's headers say: the format of its body, and what its caller may do.
+fn admit(
+    shared: &Shared,
+    (service, method): (&str, &str),
+    route: &str,
+    headers: &HeaderMap,
+) -> Result<(Format, Claims), ApiError> {
+    if service.strip_prefix("livekit.") != Some(service_of(method).0) {
+        return Err(ApiError::no_route(route));
+    }
+    let header = |name| {
+        headers
+            .get(name)
+            .and_then(|value: &HeaderValue| value.to_str().ok())
+            .unwrap_or_default()
+    };
+    let format =
+        Format::of(header(header::CONTENT_TYPE)).map_err(|error| error.with_route(route))?;
+    let now = UnixMillis(wall_clock_ms());
+    let claims = token::verify(bearer(headers), &shared.sessions.config.keys, now)?;
+    Ok((format, claims))
+}
+
+/// Forgets a revocation, where a test's environment asks for that defect.
+#[cfg(feature = "planted-bugs")]
+fn without_revocation(mut command: Command) -> Command {
+    if let Command::Leave { revoke_before, .. } = &mut command
+        && std::env::var("FLOTILLA_PLANTED").as_deref() == Ok("lost-revocation")
+    {
+        *revoke_before = None;
+    }
+    command
+}
+
+/// Id in the log of a call that its caller may repeat, at any node: the log applies an id once, and answers
+/// a repeated one alike. Callers choose only among ids of their own key.
+fn request_id(headers: &HeaderMap, claims: &Claims, method: &str) -> Option<RequestId> {
+    let given = headers.get(REQUEST_ID).filter(|given| !given.is_empty())?;
+    let mut hash = Sha256::new();
+    for part in [claims.iss.as_bytes(), method.as_bytes(), given.as_bytes()] {
+        hash.update((part.len() as u64).to_be_bytes());
+        hash.update(part);
+    }
+    let hash: [u8; 32] = hash.finalize().into();
+    let (id, _) = hash.split_first_chunk::<16>()?;
+    Some(RequestId(u128::from_be_bytes(*id)))
+}
+
+/// Whether the caller wants an error unless two regions have its change.
+fn needs_copy(shared: &Shared, headers: &HeaderMap) -> Result<bool, ApiError> {
+    let refuse = |code, why| Err(ApiError::new(code, format!("{DURABILITY}: {why}")));
+    match headers.get(DURABILITY) {
+        None => Ok(false),
+        Some(value) if value != "two-regions" => {
+            refuse(Code::InvalidArgument, "the only value is two-regions")
+        }
+        Some(_) if shared.group.state().regions.own.is_none() => {
+            refuse(Code::FailedPrecondition, "this cluster has only one region")
+        }
+        Some(_) => Ok(true),
+    }
+}
+
+/// Id of a call's second change.
+const fn second(request: RequestId) -> RequestId {
+    RequestId(request.0 ^ 1)
+}
+
+fn is_unavailable(result: &Result<Reply, CommitError>) -> bool {
+    matches!(result, Err(CommitError::Unavailable(_)))
+}
+
+/// The state, up to date.
+async fn read(shared: &Shared) -> Result<Arc<flotilla_model::State>, ApiError> {
+    let state = shared.sessions.remote.read().await;
+    state.map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
+}
+
+async fn propose(
+    shared: &Shared,
+    request: RequestId,
+    command: Command,
+    needs_copy: bool,
+) -> Result<Reply, CommitError> {
+    match shared.sessions.remote.propose(request, command).await {
+        Ok((_, false)) if needs_copy => Err(CommitError::Unavailable(
+            "the change is made, but no second region has confirmed it".to_owned(),
+        )),
+        Ok((reply, _)) => Ok(reply),
+        Err(ProposeError::Rejected(rejection)) => Err(CommitError::Rejected(rejection)),
+        Err(other) => Err(CommitError::Unavailable(other.to_string())),
+    }
+}
+
+async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError> {
+    // Whoever was told of its join before this call is in this state.
+    let state = read(shared).await?;
+    let Some(room) = state.rooms.get(&send.room) else {
+        return Err(ApiError::new(
+            Code::NotFound,
+            Rejection::RoomNotFound.to_string(),
+        ));
+    };
+    let hub = &shared.sessions.hub;
+    let message = Arc::new(send.message(room)?);
+    if hub.is_new_nonce(&send.room, send.nonce) {
+        hub.distribute(&send.room, message, Pending::default());
+    }
+    Ok(send.finish())
+}
+
+fn check_rate(shared: &Shared, command: &Command) -> Result<(), ApiError> {
+    let text = "too many changes by the server API on this node; try again later";
+    shared
+        .sessions
+        .may_write(command)
+        .then_some(())
+        .ok_or_else(|| ApiError::new(Code::ResourceExhausted, text))
+}
+
+async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
+    let is_absent = |state: &flotilla_model::State| {
+        state
+            .rooms
+            .get(&rpc.room)
+            .and_then(|room| room.participants.get(&rpc.callee))
+            .is_none_or(|one| one.is_forwarded())
+    };
+    if is_absent(&*read(shared).await?) {
+        return Err(ApiError::rejected(&Rejection::ParticipantNotFound));
+    }
+    let hub = &shared.sessions.hub;
+    let answer = hub.calls().expect(rpc.caller.clone());
+    hub.distribute(&rpc.room, Arc::new(rpc.message.clone()), Pending::default());
+    let left = async {
+        shared.group.wait_for(is_absent).await;
+        // An answer can be slower than the departure after it.
+        sleep(Duration::from_millis(500)).await;
+    };
+    tokio::select! {
+        Ok(packet) = answer => rpc.finish(&packet),
+        () = left => Err(ApiError::new(Code::Unavailable, "the participant has left")),
+        () = sleep(rpc.timeout) => Err(ApiError::new(Code::DeadlineExceeded, "the participant did not answer in time")),
+    }
+}

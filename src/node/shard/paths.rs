@@ -1,0 +1,188 @@
+//! What nodes ask each other about paths: their media addresses for TURN, and the paths in use for operators.
+//!
+//! Neither is in the log. Addresses hold for one start of a node, and a path can change with every check.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use flotilla_config::TurnConfig;
+use flotilla_model::State;
+use flotilla_model::cluster::Node;
+use flotilla_model::id::NodeId;
+use flotilla_raft::beat::beat;
+use flotilla_raft::{Group, Lane, PeerChannel};
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+
+use crate::mesh::Mesh;
+use crate::mesh::proto::paths_client::PathsClient;
+use crate::mesh::proto::paths_server::Paths;
+use crate::mesh::proto::{AddressesReply, AddressesRequest, InUseReply, InUseRequest, PathInUse};
+use crate::shard::ShardHandle;
+
+/// How long another node has to answer, and how often the list of nodes is looked at.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// A node, and the number of one of its shards.
+pub type ShardAddress = (NodeId, usize);
+
+/// The shard behind each address and port that TURN clients may reach.
+pub type MediaAddresses = BTreeMap<(IpAddr, u16), ShardAddress>;
+
+/// Asks and answers. Cheap to clone.
+#[derive(Clone)]
+pub struct PathService {
+    node: NodeId,
+    mesh: Mesh,
+    /// Set when the shards run, which is after the cluster port opens.
+    media: Arc<OnceLock<(AddressesReply, Vec<ShardHandle>)>>,
+}
+
+impl PathService {
+    /// For a node whose shards do not run yet.
+    #[must_use]
+    pub fn new(node: NodeId, mesh: Mesh) -> Self {
+        Self {
+            node,
+            mesh,
+            media: Arc::default(),
+        }
+    }
+
+    /// The shards run, and clients reach them at these addresses.
+    pub fn start(&self, ips: &[IpAddr], shards: &[ShardHandle]) {
+        let ips = ips.iter().map(ToString::to_string).collect();
+        let ports = shards
+            .iter()
+            .map(|shard| shard.address.port().into())
+            .collect();
+        self.media
+            .get_or_init(|| (AddressesReply { ips, ports }, shards.to_vec()));
+    }
+
+    fn media(&self) -> Result<&(AddressesReply, Vec<ShardHandle>), Status> {
+        self.media
+            .get()
+            .ok_or_else(|| Status::unavailable("this node is starting"))
+    }
+
+    fn client(&self, node: &Node) -> Option<PathsClient<PeerChannel>> {
+        if node.state.is_lost() || self.mesh.is_unreachable(node.id) {
+            return None;
+        }
+        self.mesh
+            .channels()
+            .get(&node.cluster_address, Lane::Mesh)
+            .ok()
+            .map(PathsClient::new)
+    }
+
+    /// The paths of participants, given by their nodes. Nodes that do not answer are left out.
+    pub async fn paths_of(
+        &self,
+        state: &State,
+        sids: BTreeMap<NodeId, Vec<String>>,
+    ) -> Vec<PathInUse> {
+        let asked = sids.into_iter().map(async |(home, sids)| {
+            let request = Request::new(InUseRequest { sids });
+            if home == self.node {
+                return self.in_use(request).await.ok();
+            }
+            timeout(PATIENCE, self.client(state.node(home)?)?.in_use(request))
+                .await
+                .ok()?
+                .ok()
+        });
+        let replies = join_all(asked).await.into_iter().flatten();
+        replies.flat_map(|reply| reply.into_inner().paths).collect()
+    }
+
+    async fn addresses_of(&self, node: Arc<Node>) -> Option<(Arc<Node>, AddressesReply)> {
+        let reply = timeout(PATIENCE, self.client(&node)?.addresses(AddressesRequest {})).await;
+        Some((node, reply.ok()?.ok()?.into_inner()))
+    }
+
+    /// Keeps `addresses` up to date until the task is dropped.
+    pub async fn follow(
+        self,
+        group: Group,
+        config: TurnConfig,
+        addresses: watch::Sender<MediaAddresses>,
+    ) -> anyhow::Result<()> {
+        let (own, shards) = self.media()?;
+        let mut known: BTreeMap<NodeId, (Arc<Node>, AddressesReply)> = BTreeMap::new();
+        let mut look = beat(PATIENCE);
+        loop {
+            let state = group.state();
+            known.retain(|id, _| state.node(*id).is_some());
+            let mut all = MediaAddresses::new();
+            // This node comes last and wins: every node has its own loopback address.
+            for (id, reply) in known
+                .iter()
+                .map(|(id, (_, reply))| (*id, reply))
+                .chain([(self.node, own)])
+            {
+                let moving = state
+                    .node(id)
+                    .into_iter()
+                    .flat_map(|node| node.moving_addresses());
+                let ips = reply
+                    .ips
+                    .iter()
+                    .filter_map(|ip| ip.parse().ok())
+                    .chain(moving);
+                for ip in ips.filter(|ip| config.permits(*ip)) {
+                    let ports = reply.ports.iter().zip(0..shards.len());
+                    all.extend(ports.map(|(port, shard)| ((ip, *port as u16), (id, shard))));
+                }
+            }
+            addresses.send_replace(all);
+            let mut asked = Vec::new();
+            for node in state.all_nodes().filter(|node| node.id != self.node) {
+                if known
+                    .get(&node.id)
+                    .is_none_or(|(asked, _)| asked.boot != node.boot)
+                {
+                    asked.push(self.addresses_of(node.clone()));
+                }
+            }
+            let news: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+            if news.is_empty() {
+                look.tick().await;
+            }
+            known.extend(news.into_iter().map(|one| (one.0.id, one)));
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Paths for PathService {
+    async fn addresses(
+        &self,
+        _: Request<AddressesRequest>,
+    ) -> Result<Response<AddressesReply>, Status> {
+        let (addresses, _) = self.media()?;
+        Ok(Response::new(addresses.clone()))
+    }
+
+    async fn in_use(&self, request: Request<InUseRequest>) -> Result<Response<InUseReply>, Status> {
+        let sids: HashSet<_> = request.into_inner().sids.into_iter().collect();
+        let (_, shards) = self.media()?;
+        let views = join_all(shards.iter().map(ShardHandle::inspect)).await;
+        let paths = views.into_iter().flatten().flat_map(|view| view.paths);
+        let paths = paths
+            .filter(|(sid, _)| sids.contains(&sid.0))
+            .map(|(sid, path)| PathInUse {
+                sid: sid.0,
+                kind: path.kind.name().to_owned(),
+                address: path.remote().to_string(),
+            });
+        Ok(Response::new(InUseReply {
+            paths: paths.collect(),
+        }))
+    }
+}
