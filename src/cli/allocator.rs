@@ -1,8 +1,8 @@
-//! Where the program's memory comes from: small blocks from mimalloc, large ones from the kernel.
+//! The global allocator: mimalloc for small blocks, `mmap` for large ones.
 //!
-//! mimalloc writes the zeros of a large block itself, and an idle process keeps the blocks that it
-//! has freed. A mapping of the kernel takes memory only where it is written, and until it is freed.
-//! See `docs/adr/2026-12-25-mmap-for-large-allocations.md`.
+//! mimalloc zeroes a large block eagerly, and retains freed blocks while the process is idle. An
+//! anonymous mapping uses memory only for written pages, and only until it is freed. See
+//! `docs/adr/2026-12-25-mmap-for-large-allocations.md`.
 
 #![expect(unsafe_code, reason = "an allocator hands out raw memory")]
 
@@ -11,20 +11,20 @@ use std::ptr;
 
 use mimalloc::MiMalloc;
 
-/// Bytes from which a block is a mapping of its own. Lower: large changes and snapshot chunks
-/// would cost system calls and page faults.
+/// Minimum block size for `mmap`, in bytes. A lower value adds system calls and page faults to
+/// large log entries and snapshot chunks.
 const MAPPED_MIN: usize = 2 << 20;
-/// Every mapping is aligned to this at least.
+/// Minimum alignment of a mapping, in bytes.
 const PAGE: usize = 4096;
 
-/// See the module's documentation.
+/// Allocates small blocks with mimalloc and large blocks with `mmap`.
 pub(crate) struct Allocator;
 
 const fn is_mapped(size: usize, align: usize) -> bool {
     size >= MAPPED_MIN && align <= PAGE
 }
 
-/// A new mapping, all zeros; null if the kernel has none.
+/// Creates a zeroed anonymous mapping. Returns null on failure.
 fn map(size: usize) -> *mut u8 {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
@@ -35,8 +35,8 @@ fn map(size: usize) -> *mut u8 {
     }
 }
 
-// SAFETY: the layout alone decides where a block comes from, and callers name the same layout to
-// free it. All other duties of the caller pass on unchanged.
+// SAFETY: the layout alone selects the backend, and callers free a block with the same layout. All
+// other `GlobalAlloc` requirements are forwarded unchanged.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if is_mapped(layout.size(), layout.align()) {
@@ -64,7 +64,8 @@ unsafe impl GlobalAlloc for Allocator {
         if !is_mapped(layout.size().max(size), layout.align()) {
             return unsafe { MiMalloc.realloc(block, layout, size) };
         }
-        // SAFETY: the caller promises that `size` makes a layout. Both blocks hold what is copied.
+        // SAFETY: the caller guarantees that `size` forms a valid layout. The copied length fits
+        // both blocks.
         unsafe {
             let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
             if !moved.is_null() {
@@ -76,13 +77,13 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// mimalloc asks for pages of 2 MB, which count in full from their first byte on. Most of an idle
-/// node's memory was unused parts of them. mimalloc's own switch keeps them.
+/// Disables transparent huge pages unless `MIMALLOC_ALLOW_THP` is set. Partly used 2 MB pages would
+/// make up most of an idle node's memory.
 pub(crate) fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         let (yes, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
-        // SAFETY: takes plain numbers and changes nothing but how the kernel maps memory.
+        // SAFETY: this `prctl` call takes no pointers and only changes the page size policy.
         unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
     }
 }
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_keeps_its_bytes_when_it_changes_its_source() {
+    fn realloc_preserves_contents_across_the_mmap_threshold() {
         let mut block = b"flotilla".to_vec();
         for size in [
             MAPPED_MIN - 1,
@@ -110,11 +111,11 @@ mod tests {
     }
 
     #[test]
-    fn large_zeros_take_no_memory() {
+    fn large_zeroed_allocation_is_not_resident() {
         use_small_pages();
         let mut zeros = std::hint::black_box(vec![0_u8; MAPPED_MIN]);
         let mut resident = [0; MAPPED_MIN / PAGE];
-        // SAFETY: the kernel writes one byte for each page of `zeros`, and there is room for them.
+        // SAFETY: `mincore` writes one byte per page of `zeros`, and `resident` has that length.
         let failed =
             unsafe { libc::mincore(zeros.as_mut_ptr().cast(), MAPPED_MIN, resident.as_mut_ptr()) };
         assert_eq!(failed, 0);

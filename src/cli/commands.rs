@@ -1,14 +1,14 @@
 //! The command line of `flotilla`.
 //!
-//! `main` parses it and calls [`run`]. Names and variables follow `livekit-server` where the meaning
-//! is the same.
+//! `main` calls [`run`]. Flags and environment variables match those of `livekit-server` where the
+//! meaning is the same.
 
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
 use flotilla_config::{Config, reference, strict};
-use flotilla_node::run::Founding;
+use flotilla_node::run::BootstrapMode;
 use flotilla_node::telemetry;
 use serde_norway::Value;
 
@@ -23,7 +23,7 @@ mod node;
 mod region;
 mod token;
 
-/// A LiveKit-compatible media server that is a cluster.
+/// A LiveKit-compatible SFU cluster.
 #[derive(Parser)]
 #[command(name = "flotilla", version, about, propagate_version = true)]
 struct Cli {
@@ -33,37 +33,37 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// One node for development: key `devkey`, secret `secret`, on loopback.
+    /// Run one development node on loopback, with key `devkey` and secret `secret`.
     Dev(dev::DevArgs),
-    /// Three nodes on this machine, each a process of its own, and a page to try them with.
+    /// Run a local three-node cluster with a demo page.
     Demo(demo::DemoArgs),
-    /// Runs a node of a cluster.
+    /// Run a node of a cluster.
     Start(ConfigArgs),
-    /// Runs a node that is a cluster by itself. A command line of `livekit-server` does the same.
+    /// Run a single-node cluster. A `livekit-server` command line does the same.
     Single(ConfigArgs),
-    /// Configuration files.
+    /// Check configuration files.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Founds a cluster, joins one, shows its state, removes a node from it.
+    /// Bootstrap or join a cluster, show its status, or remove a node.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Takes a node out of service and back.
+    /// Drain a node or return it to service.
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Lists regions, takes one out of service and back.
+    /// List, fail, return or remove regions.
     #[command(subcommand)]
     Region(region::RegionCommand),
-    /// Asks or tells a running cluster through one of its nodes.
+    /// Inspect or change a running cluster through a node's admin port.
     Admin(admin::AdminArgs),
-    /// Prints a new API key with its secret, and a secret for a cluster.
+    /// Generate an API key, its secret, and a cluster secret.
     GenerateKeys,
-    /// Access tokens.
+    /// Create access tokens.
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// Writes the reference page of the configuration.
+    /// Print the configuration reference.
     #[command(hide = true)]
     ConfigReference {
-        /// Writes the table of LiveKit's keys instead.
+        /// Print the table of LiveKit's keys instead of the reference.
         #[arg(long)]
         livekit: bool,
     },
@@ -71,20 +71,20 @@ enum Command {
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Reads a file as a start would, and lists its keys without effect. Fails if it is not valid.
+    /// Validate a configuration file and list the keys that have no effect.
     Check {
-        /// A YAML file of Flotilla or LiveKit.
+        /// A Flotilla or LiveKit configuration file.
         file: PathBuf,
     },
 }
 
-/// Where the configuration comes from.
+/// Configuration sources and overrides.
 #[derive(Args, Clone, Debug, Default)]
 struct ConfigArgs {
-    /// YAML file.
+    /// YAML configuration file.
     #[arg(long, value_name = "FILE", env = "LIVEKIT_CONFIG_FILE")]
     config: Option<PathBuf>,
-    /// The file's text instead of a file.
+    /// Inline YAML configuration, used instead of a file.
     #[arg(
         long,
         value_name = "YAML",
@@ -104,7 +104,7 @@ struct ConfigArgs {
     /// HTTP port.
     #[arg(long)]
     port: Option<u16>,
-    /// First UDP port of media.
+    /// First UDP port for media.
     #[arg(long, value_name = "PORT", env = "UDP_PORT")]
     udp_port: Option<String>,
     /// Address offered to clients for media.
@@ -113,16 +113,16 @@ struct ConfigArgs {
     /// Region of this node.
     #[arg(long)]
     region: Option<String>,
-    /// Number of this node.
+    /// ID of this node.
     #[arg(long, value_name = "NUMBER")]
     node_id: Option<u64>,
     /// Data folder.
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
-    /// Any key of the configuration. `--rtc.tcp_port 7881` is short for `--set rtc.tcp_port=7881`.
+    /// Set any configuration key. `--rtc.tcp_port 7881` is short for `--set rtc.tcp_port=7881`.
     #[arg(long, value_name = "KEY=VALUE", value_parser = livekit::parse_setting)]
     set: Vec<(String, Value)>,
-    /// An unknown key gives a warning, not an error.
+    /// Warn about unknown keys instead of failing.
     #[arg(long)]
     disable_strict_config: bool,
 }
@@ -178,15 +178,15 @@ impl ConfigArgs {
         Ok(given)
     }
 
-    /// Reads the configuration. Arguments win over the environment, and that over the file; `defaults`
-    /// are the command's own, for what none of them sets.
+    /// Loads the configuration. Precedence, highest first: arguments, environment, file,
+    /// `defaults`.
     fn load(&self, defaults: &[(&'static str, Value)]) -> anyhow::Result<Config> {
         let overrides = self.overrides()?;
         let environment = |name: &str| match name {
             strict::LENIENT if self.disable_strict_config => Some("true".to_owned()),
             _ => std::env::var(name).ok(),
         };
-        let mut config = Config::load_over(
+        let mut config = Config::load_with_defaults(
             defaults,
             self.config.as_deref(),
             self.config_body.as_deref(),
@@ -204,15 +204,15 @@ impl ConfigArgs {
     }
 }
 
-/// A scalar setting.
+/// Pairs a configuration key with a YAML scalar.
 fn setting(key: &'static str, value: impl ToString) -> (&'static str, Value) {
     (key, strict::scalar(&value.to_string()))
 }
 
-/// Parses the arguments and does what they say.
+/// Parses the arguments and runs the subcommand.
 ///
 /// # Errors
-/// What went wrong and what to do about it.
+/// Returns the subcommand's error, worded for the operator.
 pub(crate) fn run() -> anyhow::Result<()> {
     let has_config = ["LIVEKIT_CONFIG", "LIVEKIT_KEYS"]
         .iter()
@@ -225,7 +225,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     {
         Command::Dev(args) => dev::run(args),
         Command::Demo(args) => demo::run(args),
-        Command::Start(args) => start(args.load(&[])?, Founding::Never),
+        Command::Start(args) => start(args.load(&[])?, BootstrapMode::Never),
         Command::Single(args) => livekit::single(&args),
         Command::Config(ConfigCommand::Check { file }) => livekit::check(&ConfigArgs {
             config: Some(file),
@@ -248,36 +248,36 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
 }
 
-fn start(config: Config, founding: Founding) -> anyhow::Result<()> {
+fn start(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()> {
     telemetry::start_logging(&config.log_level, config.log_json)?;
     telemetry::warn_of_ignored_keys(&config);
     require_keys(&config)?;
-    serve(config, founding)
+    serve(config, bootstrap)
 }
 
 fn require_keys(config: &Config) -> anyhow::Result<()> {
     if config.keys.is_empty() {
         anyhow::bail!(
-            "no API key is configured: without one nobody can join. \
+            "no API key is configured: clients cannot join without one. \
              `flotilla generate-keys` prints one for `keys`"
         );
     }
     Ok(())
 }
 
-/// Runs a node until it ends.
-fn serve(config: flotilla_config::Config, founding: Founding) -> anyhow::Result<()> {
+/// Runs a node until it stops.
+fn serve(config: flotilla_config::Config, bootstrap: BootstrapMode) -> anyhow::Result<()> {
     let runtime = runtime()?;
-    let ended = runtime.block_on(flotilla_node::run::run(config, founding));
-    // Not even a disk that does not answer keeps the process. And its tasks end with the process: a session that is
-    // ended before the threads that talk to clients lets go of the message in its hands as if it had passed it on, and
-    // the client is told that it arrived.
+    let ended = runtime.block_on(flotilla_node::run::run(config, bootstrap));
+    // Leak the runtime, so that blocked disk I/O cannot delay the exit. Dropping a session task
+    // would also release its pending receipts, which acknowledges undelivered messages to the
+    // client.
     std::mem::forget(runtime);
     ended
 }
 
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    // With a single thread, one long task would hold up the heartbeats of consensus.
+    // With one worker thread, a long task would delay Raft heartbeats.
     let threads = std::thread::available_parallelism().map_or(2, |threads| threads.get().max(2));
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
@@ -287,7 +287,7 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .context("starting the runtime")
 }
 
-/// What a command has to say goes to standard output; logs go to standard error.
+/// Prints command output to stdout. Logs use stderr.
 #[expect(clippy::print_stdout, reason = "the command line's own output")]
 pub(crate) fn print(text: &str) {
     print!("{text}");

@@ -1,9 +1,8 @@
-//! `flotilla demo`: three nodes on this machine, each a process of its own, behind one shared port and
-//! a load balancer with a port for each of them ([`load_balancer`]). With `--regions`, each node is a region of its
-//! own, at a [`latency`] from the others.
+//! `flotilla demo`: three local node processes behind a shared port and a [`load_balancer`]. With
+//! `--regions`, each node forms its own region, with simulated [`latency`].
 //!
-//! This process only watches: it writes a configuration per node, starts the children, prints one
-//! URL when all are up, starts a killed child again after a few seconds, and stops all with Ctrl-C.
+//! This process is the supervisor. It writes the configurations, starts the nodes, restarts any
+//! that exit, and stops them on Ctrl-C.
 
 mod latency;
 mod load_balancer;
@@ -23,28 +22,28 @@ use tokio::task::JoinSet;
 use crate::commands::dev::{DEV_KEY, DEV_SECRET, TemporaryFolder};
 use crate::commands::{print, runtime};
 
-/// Nodes of a demo with one region.
+/// Number of nodes in a single-region demo.
 const NODES: u16 = 3;
 const REGIONS: [&str; 5] = ["fra", "nyc", "sin", "syd", "gru"];
-/// Shards per demo node, and so UDP ports.
+/// Shards per demo node. Each shard uses one UDP port.
 const SHARDS: u16 = 1;
-/// How long a dead node stays dead, so that one can watch the others carry on.
+/// Delay before a killed node restarts, long enough to observe the failover.
 const RESTART_AFTER: Duration = Duration::from_secs(5);
-/// How long all nodes may take to come up.
-const UP_MAX: Duration = Duration::from_secs(60);
-/// How long children may take to stop.
-const STOP_MAX: Duration = Duration::from_secs(10);
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for all nodes to become ready.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between SIGTERM and SIGKILL when the demo stops a node.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Args)]
 pub(crate) struct DemoArgs {
-    /// Port that the nodes share; each node's own ports follow it.
+    /// Port that all nodes share. Each node also uses free ports above it.
     #[arg(long, default_value_t = 7880)]
     port: u16,
-    /// Folder for the nodes' data; without it a temporary one that goes away at the end.
+    /// Data folder for the nodes. Defaults to a temporary folder.
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
-    /// Regions, 80 ms apart and with one node each. A single region has three nodes.
+    /// Number of regions, with one node each and 80 ms RTT. A single region has three nodes.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=REGIONS.len() as i64))]
     regions: u16,
     /// Log level of the nodes.
@@ -67,18 +66,18 @@ impl DemoArgs {
 }
 
 pub(crate) fn run(args: DemoArgs) -> anyhow::Result<()> {
-    runtime()?.block_on(watch(args))
+    runtime()?.block_on(supervise(args))
 }
 
 struct Member {
     number: u16,
     config: PathBuf,
     child: Option<Child>,
-    /// When it is to be started again.
-    due: Option<Instant>,
+    /// Scheduled restart time.
+    restart_at: Option<Instant>,
 }
 
-async fn watch(args: DemoArgs) -> anyhow::Result<()> {
+async fn supervise(args: DemoArgs) -> anyhow::Result<()> {
     let temporary = match &args.data_dir {
         None => Some(TemporaryFolder::create()?),
         Some(_) => None,
@@ -102,22 +101,22 @@ async fn watch(args: DemoArgs) -> anyhow::Result<()> {
             number,
             config,
             child: None,
-            due: None,
+            restart_at: None,
         });
     }
-    let mut fronts = Vec::new();
-    for port in &ports.front {
+    let mut frontends = Vec::new();
+    for port in &ports.frontend {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).await;
-        fronts.push(listener.with_context(|| format!("port {port} was taken meanwhile"))?);
+        frontends.push(listener.with_context(|| format!("port {port} was taken meanwhile"))?);
     }
     let mut delays = JoinSet::new();
-    for (port, to) in ports.far_cluster.iter().zip(&ports.cluster) {
+    for (port, to) in ports.delayed_cluster.iter().zip(&ports.cluster) {
         delays.spawn(latency::delay_tcp(
             TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).await?,
             *to,
         ));
     }
-    for (port, to) in ports.far_udp.iter().zip(&ports.udp) {
+    for (port, to) in ports.delayed_udp.iter().zip(&ports.udp) {
         delays.spawn(latency::delay_udp(
             UdpSocket::bind((Ipv4Addr::LOCALHOST, *port)).await?,
             *to,
@@ -125,7 +124,7 @@ async fn watch(args: DemoArgs) -> anyhow::Result<()> {
     }
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let result = tokio::select! {
-        () = load_balancer::serve(fronts, ports.http.clone()) => Ok(()),
+        () = load_balancer::serve(frontends, ports.http.clone()) => Ok(()),
         result = keep_running(&mut members, &args, &ports) => result,
         Some(ended) = delays.join_next() => ended?.context("the link between regions"),
         _ = terminate.recv() => Ok(()),
@@ -144,10 +143,10 @@ async fn keep_running(
     members[0].child = Some(start(&members[0])?);
     for index in 1..members.len() {
         if args.has_regions() {
-            // A region is added by one that runs.
+            // A new region joins through a running one, so wait for the previous node.
             while !load_balancer::is_up(ports.http[index - 1]).await {
-                look_after(&mut members[index - 1], false)?;
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                restart_if_exited(&mut members[index - 1], false)?;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             prepare(&members[index], "join").await?;
         }
@@ -156,9 +155,9 @@ async fn keep_running(
     let begun = Instant::now();
     let mut announced = false;
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         for member in members.iter_mut() {
-            look_after(member, announced)?;
+            restart_if_exited(member, announced)?;
         }
         if !announced {
             let mut up = 0;
@@ -168,9 +167,9 @@ async fn keep_running(
             if up == args.nodes() {
                 announced = true;
                 announce(args, ports);
-            } else if begun.elapsed() > UP_MAX {
+            } else if begun.elapsed() > START_TIMEOUT {
                 bail!(
-                    "only {up} of {} nodes came up within {UP_MAX:?}",
+                    "only {up} of {} nodes came up within {START_TIMEOUT:?}",
                     args.nodes()
                 );
             }
@@ -179,30 +178,30 @@ async fn keep_running(
 }
 
 /// Runs `flotilla cluster init` or `flotilla cluster join` for a node.
-async fn prepare(member: &Member, how: &str) -> anyhow::Result<()> {
+async fn prepare(member: &Member, subcommand: &str) -> anyhow::Result<()> {
     let done = own_binary()?
-        .args(["cluster", how, "--config"])
+        .args(["cluster", subcommand, "--config"])
         .arg(&member.config)
         .stdin(Stdio::null())
         .output()
         .await
-        .with_context(|| format!("starting `flotilla cluster {how}`"))?;
-    // A folder of an earlier demo holds a cluster already; then this says so and nothing is lost.
-    let complaint = String::from_utf8_lossy(&done.stderr).into_owned();
-    if !done.status.success() && !complaint.contains("already") {
-        bail!("{}", complaint.trim());
+        .with_context(|| format!("starting `flotilla cluster {subcommand}`"))?;
+    // A reused data folder is already initialized. That error is harmless.
+    let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
+    if !done.status.success() && !stderr.contains("already") {
+        bail!("{}", stderr.trim());
     }
     Ok(())
 }
 
-/// Notices the end of a child, and starts it again when its time has come.
-fn look_after(member: &mut Member, announced: bool) -> anyhow::Result<()> {
+/// Detects that a node process has exited, and restarts it after `RESTART_AFTER`.
+fn restart_if_exited(member: &mut Member, announced: bool) -> anyhow::Result<()> {
     if let Some(child) = &mut member.child
         && let Some(status) = child.try_wait()?
     {
         if !announced {
             bail!(
-                "node {} ended before all were up ({status}); its messages stand above",
+                "node {} exited during startup ({status}); see its log above",
                 member.number
             );
         }
@@ -212,10 +211,13 @@ fn look_after(member: &mut Member, announced: bool) -> anyhow::Result<()> {
             RESTART_AFTER.as_secs()
         ));
         member.child = None;
-        member.due = Some(Instant::now() + RESTART_AFTER);
+        member.restart_at = Some(Instant::now() + RESTART_AFTER);
     }
-    if member.due.is_some_and(|due| due <= Instant::now()) {
-        member.due = None;
+    if member
+        .restart_at
+        .is_some_and(|restart_at| restart_at <= Instant::now())
+    {
+        member.restart_at = None;
         member.child = Some(start(member)?);
         print(&format!("node {} starts again\n", member.number));
     }
@@ -228,14 +230,15 @@ fn start(member: &Member) -> anyhow::Result<Child> {
         .arg(&member.config)
         .stdin(Stdio::null())
         .kill_on_drop(true)
-        // Ctrl-C reaches this process alone, which then stops the children in its own way.
+        // A separate process group keeps Ctrl-C from the nodes. The supervisor stops them with
+        // SIGTERM.
         .process_group(0)
         .spawn()
         .with_context(|| format!("starting node {}", member.number))
 }
 
 fn own_binary() -> anyhow::Result<Command> {
-    let path = std::env::current_exe().context("where is this program?")?;
+    let path = std::env::current_exe().context("cannot locate the current executable")?;
     Ok(Command::new(path))
 }
 
@@ -247,21 +250,21 @@ async fn stop(members: &mut [Member]) {
     }
     for member in members.iter_mut() {
         if let Some(child) = &mut member.child
-            && tokio::time::timeout(STOP_MAX, child.wait()).await.is_err()
+            && tokio::time::timeout(STOP_TIMEOUT, child.wait())
+                .await
+                .is_err()
         {
-            // Dropped and so killed by the runtime if this fails as well.
+            // If this fails, `kill_on_drop` retries.
             let _ = child.kill().await;
         }
     }
 }
 
-#[expect(
-    unsafe_code,
-    reason = "the standard library can only kill, not ask to stop"
-)]
+#[expect(unsafe_code, reason = "the standard library cannot send SIGTERM")]
 fn terminate(process: u32) {
     if let Ok(process) = libc::pid_t::try_from(process) {
-        // SAFETY: no memory is involved; the child has not been waited for, so its id is its own.
+        // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID cannot have
+        // been reused.
         unsafe { libc::kill(process, libc::SIGTERM) };
     }
 }
@@ -282,7 +285,7 @@ fn announce(args: &DemoArgs, ports: &Ports) {
         text.push_str(&format!(
             "    node {}  ws://127.0.0.1:{}  admin 127.0.0.1:{}  {}\n",
             index + 1,
-            ports.front(index),
+            ports.frontend(index),
             ports.admin(index),
             if args.has_regions() {
                 REGIONS[usize::from(index)]
@@ -291,28 +294,30 @@ fn announce(args: &DemoArgs, ports: &Ports) {
             }
         ));
     }
-    text.push_str("Kill one and watch: it comes back by itself. Ctrl-C ends all.\n");
+    text.push_str(
+        "Kill a node to see a failover; it restarts automatically. Ctrl-C stops all nodes.\n",
+    );
     print(&text);
 }
 
-/// The nodes' own ports: those after the shared one that are free.
+/// Per-node ports, chosen from the free ports above the shared port.
 struct Ports {
-    /// Where the load balancer listens for each node.
-    front: Vec<u16>,
+    /// The load balancer's port for each node.
+    frontend: Vec<u16>,
     http: Vec<u16>,
     cluster: Vec<u16>,
     admin: Vec<u16>,
     udp: Vec<u16>,
     ice_tcp: Vec<u16>,
-    /// Where other regions reach `cluster` and `udp`, late.
-    far_cluster: Vec<u16>,
-    far_udp: Vec<u16>,
+    /// Ports of the delaying proxies in front of the `cluster` and `udp` ports.
+    delayed_cluster: Vec<u16>,
+    delayed_udp: Vec<u16>,
 }
 
 impl Ports {
     fn choose(args: &DemoArgs) -> anyhow::Result<Self> {
         let (shared, nodes) = (args.port, args.nodes());
-        let far = if args.has_regions() { nodes } else { 0 };
+        let delayed = if args.has_regions() { nodes } else { 0 };
         std::net::TcpListener::bind(("127.0.0.1", shared)).with_context(|| {
             format!("port {shared} is in use: stop what listens there, or give another --port")
         })?;
@@ -330,7 +335,7 @@ impl Ports {
             Ok::<_, anyhow::Error>(taken)
         };
         Ok(Self {
-            front: take(nodes, is_tcp_free)?,
+            frontend: take(nodes, is_tcp_free)?,
             http: take(nodes, is_tcp_free)?,
             cluster: take(nodes, is_tcp_free)?,
             admin: take(nodes, is_tcp_free)?,
@@ -338,13 +343,13 @@ impl Ports {
             ice_tcp: take(nodes, |port| {
                 std::net::TcpListener::bind(("0.0.0.0", port)).is_ok()
             })?,
-            far_cluster: take(far, is_tcp_free)?,
-            far_udp: take(far * SHARDS, is_udp_free)?,
+            delayed_cluster: take(delayed, is_tcp_free)?,
+            delayed_udp: take(delayed * SHARDS, is_udp_free)?,
         })
     }
 
-    fn front(&self, index: u16) -> u16 {
-        self.front[usize::from(index)]
+    fn frontend(&self, index: u16) -> u16 {
+        self.frontend[usize::from(index)]
     }
 
     fn admin(&self, index: u16) -> u16 {
@@ -395,7 +400,7 @@ fn configuration(
             "data_dir": folder.join(format!("node-{number}")),
             "bind": format!("127.0.0.1:{}", ports.cluster[index]),
             "relay_ip": "127.0.0.1",
-            "client_url": format!("http://127.0.0.1:{}", ports.front[index]),
+            "client_url": format!("http://127.0.0.1:{}", ports.frontend[index]),
             "secret": secret,
             "seeds": seeds,
             "node_lost_after": "5s",
@@ -406,8 +411,8 @@ fn configuration(
     if args.has_regions() {
         let cluster = &mut text["cluster"];
         cluster["region"] = json!(REGIONS[index]);
-        cluster["advertise"] = json!(format!("127.0.0.1:{}", ports.far_cluster[index]));
-        cluster["relay_port"] = json!(ports.far_udp[index * usize::from(SHARDS)]);
+        cluster["advertise"] = json!(format!("127.0.0.1:{}", ports.delayed_cluster[index]));
+        cluster["relay_port"] = json!(ports.delayed_udp[index * usize::from(SHARDS)]);
     }
     text
 }

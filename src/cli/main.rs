@@ -1,4 +1,4 @@
-//! `flotilla`: see `flotilla help`.
+//! Entry point of the `flotilla` binary.
 
 mod allocator;
 mod commands;
@@ -8,7 +8,8 @@ use std::process::ExitCode;
 
 use allocator::{Allocator, use_small_pages};
 
-/// A commit allocates some hundred times on each node; see `docs/adr/2026-11-24-mimalloc.md`.
+/// Allocation speed matters, because each commit allocates hundreds of times per node. See
+/// `docs/adr/2026-11-24-mimalloc.md`.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 

@@ -1,5 +1,7 @@
-//! Settings that decide what strangers can do. A setting that looks closed and is open stops the start: the
-//! error names the key, the fault and the remedy.
+//! Validation of secrets, tokens and TLS files.
+//!
+//! A setting that appears to restrict access but does not is a startup error. The error names the
+//! key and the fix.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -8,22 +10,24 @@ use serde_norway::Value;
 
 use super::{ApiKey, Config, ConfigError, Demo, Secret, Tls, TlsFiles, read};
 
-/// Least length of API secrets outside development. LiveKit's examples have secrets this short.
+/// Minimum length of API secrets outside development mode. LiveKit's examples use secrets this
+/// short.
 const API_SECRET_MIN: usize = 6;
-/// Least length of API secrets on a node with a public address: any participant can search for the secret
-/// that its token was signed with.
+/// Minimum length of API secrets on a node with a public address. Any participant can brute-force
+/// the secret offline from its token.
 const PUBLIC_API_SECRET_MIN: usize = 16;
-/// Least length of the cluster's secret, which keys are derived from.
+/// Minimum length of the cluster secret, from which encryption keys are derived.
 const CLUSTER_SECRET_MIN: usize = 16;
-/// Least length of the admin token. Each guess needs a call to the admin port.
+/// Minimum length of the admin token. It can be short, because each guess needs a call to the admin
+/// port.
 const ADMIN_TOKEN_MIN: usize = 8;
-/// LiveKit's development key and secret, which SDK test suites assume.
+/// LiveKit's development API key, which SDK test suites assume.
 pub const DEV_KEY: &str = "devkey";
-/// See [`DEV_KEY`].
+/// The API secret of [`DEV_KEY`].
 pub const DEV_SECRET: &str = "secret";
 
-/// Keys that close something. One that is there without a value would leave it open.
-const CLOSING: &[&str] = &[
+/// Keys that enable authentication or TLS. An empty value would silently disable that protection.
+const SECURITY_KEYS: &[&str] = &[
     "key_file",
     "prometheus.username",
     "prometheus.password",
@@ -41,9 +45,9 @@ const CLOSING: &[&str] = &[
     "admin.tls.client_ca_file",
 ];
 
-/// Refuses keys of [`CLOSING`] that are there without a value, such as `token: ${UNSET_VARIABLE}`.
-pub(crate) fn check_given(root: &Value) -> Result<(), ConfigError> {
-    for path in CLOSING {
+/// Refuses empty values for [`SECURITY_KEYS`], such as `token: ${UNSET_VARIABLE}`.
+pub(crate) fn check_not_empty(root: &Value) -> Result<(), ConfigError> {
+    for path in SECURITY_KEYS {
         let mut parts = path.split('.');
         let value = parts.try_fold(root, |value, part| value.get(part));
         let is_empty = match value {
@@ -52,15 +56,14 @@ pub(crate) fn check_given(root: &Value) -> Result<(), ConfigError> {
             _ => false,
         };
         if is_empty {
-            let reason =
-                "is there without a value, which protects nothing: give it one, or remove the key";
+            let reason = "is empty, which disables the protection: set a value, or remove the key";
             return Err(ConfigError::value(path, reason));
         }
     }
     Ok(())
 }
 
-/// Refuses secrets that a few attempts find.
+/// Refuses API secrets that are too short, except in development mode.
 pub(crate) fn check_api_keys(keys: &[ApiKey], development: bool) -> Result<(), ConfigError> {
     if development {
         return Ok(());
@@ -69,11 +72,11 @@ pub(crate) fn check_api_keys(keys: &[ApiKey], development: bool) -> Result<(), C
 }
 
 impl Config {
-    /// Refuses short API secrets on a node that clients reach at a public address. Development is exempt, and so is
-    /// the demo, which gives a token to everyone.
+    /// Refuses short API secrets on a node with a public address. Development mode and the demo are
+    /// exempt.
     ///
     /// # Errors
-    /// Names the API key and says what to do.
+    /// Returns an error that names the API key with the short secret.
     pub fn check_public(&self, addresses: &[IpAddr]) -> Result<(), ConfigError> {
         if self.development || self.demo || addresses.iter().all(is_private) {
             return Ok(());
@@ -94,7 +97,7 @@ fn check_length(keys: &[ApiKey], length_min: usize) -> Result<(), ConfigError> {
     Err(ConfigError::value("keys", reason))
 }
 
-/// Loopback and addresses that the internet does not route.
+/// Returns whether the address is not routable on the internet.
 fn is_private(address: &IpAddr) -> bool {
     let address = address.to_canonical();
     let IpAddr::V4(ip) = address else {
@@ -102,7 +105,7 @@ fn is_private(address: &IpAddr) -> bool {
     };
     // 100.64.0.0/10 is for carriers and overlay networks (RFC 6598).
     let is_shared = ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64;
-    // Laboratories use the ranges for documentation (RFC 5737).
+    // Test networks use the documentation ranges (RFC 5737).
     is_local(address) || is_shared || ip.is_documentation()
 }
 
@@ -126,8 +129,8 @@ pub(crate) fn check_demo(demo: &Demo) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// User and password of the metrics port.
-pub(crate) fn metrics_user(
+/// Returns the credentials of the metrics port. Fails if only one of the two is set.
+pub(crate) fn metrics_credentials(
     username: Option<String>,
     password: Option<String>,
 ) -> Result<Option<(String, Secret)>, ConfigError> {
@@ -155,7 +158,7 @@ pub(crate) fn admin_token(
     secret("admin.token", ADMIN_TOKEN_MIN, text, file)
 }
 
-/// A secret from the configuration or from a file of its own.
+/// Reads a secret from an inline value or a file, and checks its length.
 pub(crate) fn secret(
     path: &str,
     length_min: usize,
@@ -164,7 +167,7 @@ pub(crate) fn secret(
 ) -> Result<Option<Secret>, ConfigError> {
     let text = match (text, file) {
         (Some(_), Some(_)) => {
-            let reason = "give either the value or the file";
+            let reason = "set either the value or the file, not both";
             return Err(ConfigError::value(path, reason));
         }
         (Some(text), None) => text,

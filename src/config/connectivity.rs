@@ -1,4 +1,4 @@
-//! The keys for TCP, TLS and TURN. Those that LiveKit has mean the same here.
+//! Configuration of TCP, TLS and TURN. Keys shared with LiveKit have the same meaning.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -10,46 +10,46 @@ use serde::Deserialize;
 
 use super::{ConfigError, Tls, TlsFiles, access};
 
-/// LiveKit's default for credentials of an outside server.
-const OUTSIDE_TTL_S: u32 = 4 * 3600;
+/// Default lifetime of credentials for an external TURN server, in seconds, as in LiveKit.
+const EXTERNAL_TTL_S: u32 = 4 * 3600;
 
-/// How clients without UDP reach a node. A port of 0 is off.
+/// TCP, TLS and TURN settings for clients. Port 0 disables a listener.
 #[derive(Clone, Debug)]
 pub struct Connectivity {
-    /// ICE over TCP; `None`: the default.
+    /// ICE-TCP port. `None` selects the default.
     pub tcp_port: Option<u16>,
     /// Offer no UDP candidates.
     pub force_tcp: bool,
-    /// HTTP over TLS.
+    /// HTTPS port.
     pub tls_port: u16,
     /// Certificates for all TLS ports.
     pub certificates: Vec<TlsFiles>,
-    /// Connections from here begin with a PROXY header, on every TCP port for clients.
+    /// Trusted proxies. Their connections to any client TCP port must start with a PROXY header.
     pub proxies: Vec<Network>,
     /// The embedded TURN server.
     pub turn: Option<TurnConfig>,
     turn_servers: Vec<IceServer>,
 }
 
-/// The keys `turn.*`. A port of 0 is off.
+/// Settings of the embedded TURN server (`turn.*`). Port 0 disables a listener.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct TurnConfig {
     enabled: bool,
-    /// The name in the `turns:` URL.
+    /// Host name in the `turns:` URL.
     pub domain: String,
     cert_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
-    /// TURN over UDP.
+    /// Port for TURN over UDP.
     pub udp_port: u16,
-    /// TURN over TCP.
+    /// Port for TURN over TCP.
     pub tcp_port: u16,
-    /// TURN over TLS.
+    /// Port for TURN over TLS.
     pub tls_port: u16,
     public_tls_port: Option<u16>,
-    /// A proxy ends TLS before `tls_port`.
+    /// Whether a proxy terminates TLS in front of `tls_port`.
     pub external_tls: bool,
-    /// Where it listens; none: where media does.
+    /// Listen addresses. If empty, TURN uses the media addresses.
     pub bind_addresses: Vec<IpAddr>,
     ttl_seconds: u32,
     per_user_relay_allocation_limit: Option<i32>,
@@ -73,7 +73,7 @@ pub(crate) struct ConnectivityFile {
 struct RtcSection {
     tcp_port: Option<u16>,
     force_tcp: bool,
-    turn_servers: Vec<OutsideServer>,
+    turn_servers: Vec<ExternalServer>,
 }
 
 #[derive(Deserialize, Default)]
@@ -86,7 +86,7 @@ struct TlsSection {
 
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
-struct OutsideServer {
+struct ExternalServer {
     host: String,
     port: u16,
     protocol: String,
@@ -119,7 +119,7 @@ fn files(
     )
 }
 
-/// `::` takes a port on every other address too.
+/// Reduces a list that contains `::` to that address, because binding `::` covers all others.
 pub(crate) fn collapse_wildcard(addresses: &mut Vec<IpAddr>) {
     if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
         *addresses = vec![Ipv6Addr::UNSPECIFIED.into()];
@@ -130,7 +130,7 @@ fn seconds_or(given: u32, default: u32) -> Duration {
     Duration::from_secs(if given == 0 { default } else { given }.into())
 }
 
-/// RFC 7065 §3.
+/// Formats a TURN URI (RFC 7065 §3).
 fn url(scheme: &str, host: &str, port: u16, transport: &str) -> String {
     match host.parse::<Ipv6Addr>() {
         Ok(ip) => format!(
@@ -159,7 +159,7 @@ impl Connectivity {
                 "rtc.force_tcp",
                 "cannot be used with turn.enabled: TURN reaches only UDP candidates",
             )?;
-            if turn.ends_tls() {
+            if turn.terminates_tls() {
                 certificates.extend(files(
                     "turn",
                     turn.cert_file.clone(),
@@ -192,12 +192,12 @@ impl Connectivity {
             turn_servers: rtc
                 .turn_servers
                 .into_iter()
-                .map(OutsideServer::parse)
+                .map(ExternalServer::parse)
                 .collect::<Result<_, _>>()?,
         })
     }
 
-    /// The TURN servers for the clients of a node with these addresses.
+    /// Returns the TURN servers to advertise to clients. `own` holds this node's addresses.
     #[must_use]
     pub fn ice_servers(&self, own: &[IpAddr]) -> Vec<IceServer> {
         let embedded = self.turn.iter().map(|turn| IceServer {
@@ -233,13 +233,14 @@ impl TurnConfig {
         )
     }
 
-    /// Whether this node does the TLS of `tls_port`.
+    /// Returns whether this node terminates TLS on `tls_port`.
     #[must_use]
-    pub const fn ends_tls(&self) -> bool {
+    pub const fn terminates_tls(&self) -> bool {
         self.tls_port != 0 && !self.external_tls
     }
 
-    /// Connections from here to a TURN port begin with a PROXY header.
+    /// Returns the trusted proxies, whose connections to a TURN port must start with a PROXY
+    /// header.
     #[must_use]
     pub fn proxies(&self) -> &[Network] {
         if self.proxy_protocol {
@@ -249,14 +250,15 @@ impl TurnConfig {
         }
     }
 
-    /// Allocations of one participant at this node; 0: no limit.
+    /// Returns the maximum number of allocations per participant on this node. 0 means no limit.
     #[must_use]
     pub fn per_participant(&self) -> usize {
         self.per_user_relay_allocation_limit
             .map_or(32, |limit| limit.try_into().unwrap_or(0))
     }
 
-    /// Whether clients may reach a media address of the cluster. LiveKit's rule for private ones holds.
+    /// Returns whether TURN may relay to this media address. As in LiveKit, private addresses must
+    /// be allowed explicitly.
     #[must_use]
     pub fn permits(&self, ip: IpAddr) -> bool {
         let is_restricted = access::is_local(ip);
@@ -265,7 +267,8 @@ impl TurnConfig {
             && (!is_restricted || is_in(&self.allow_restricted_peer_cidrs))
     }
 
-    /// One address of each family is named: a client allocates at every URL.
+    /// Returns the TURN URLs. Uses one address per IP family, because a client allocates at every
+    /// URL.
     fn urls(&self, own: &[IpAddr]) -> Vec<String> {
         let best = |is_ipv6| {
             own.iter()
@@ -292,7 +295,7 @@ impl TurnConfig {
     }
 }
 
-impl OutsideServer {
+impl ExternalServer {
     fn parse(self) -> Result<IceServer, ConfigError> {
         const PATH: &str = "rtc.turn_servers";
         require(
@@ -308,9 +311,9 @@ impl OutsideServer {
         };
         let secret = self.secret.filter(|secret| !secret.is_empty());
         let login = match access::secret(PATH, 1, secret, self.secret_file.as_deref())? {
-            Some(secret) => Login::SharedSecret(secret.0, seconds_or(self.ttl, OUTSIDE_TTL_S)),
+            Some(secret) => Login::SharedSecret(secret.0, seconds_or(self.ttl, EXTERNAL_TTL_S)),
             None => {
-                // Browsers make no peer connection at all with such a server in their list.
+                // Browsers reject an ICE server list that has a TURN server without credentials.
                 require(
                     !self.username.is_empty() && !self.credential.is_empty(),
                     PATH,
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_told_livekits_urls() {
+    fn turn_urls_match_livekit_format() {
         let text = "turn: {enabled: true, udp_port: 3478, tls_port: 5349, external_tls: true, domain: turn.example.org}\n\
                     rtc: {turn_servers: [{host: other.example.org, port: 80, secret: shared}]}";
         let own =
@@ -354,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_cannot_work_are_refused_by_key() {
+    fn invalid_settings_are_refused_with_their_key() {
         for (text, key) in [
             ("turn: {enabled: true}", "turn.enabled"),
             ("turn: {enabled: true, tls_port: 443}", "turn.domain"),

@@ -1,9 +1,8 @@
-//! Every key of the configuration file, with its meaning: the one table that the check for unknown
-//! keys, the environment variables and `docs/config.md` come from.
+//! The table of configuration keys. It drives the unknown-key check, the environment variables and
+//! `docs/config.md`.
 //!
-//! LiveKit's names come first wherever the meaning is equal. A key of LiveKit's that this server
-//! does not act on yet stands in [`ignored()`]: it is accepted with a warning instead of refused, so
-//! that an existing file starts.
+//! Keys use LiveKit's names wherever the meaning is the same. Unsupported LiveKit keys are listed
+//! in [`ignored()`] and only cause a warning, so that existing files still load.
 
 mod connectivity;
 mod ignored;
@@ -11,40 +10,40 @@ mod services;
 
 pub use ignored::ignored;
 
-/// Where a key takes effect.
+/// Whether a key applies to the cluster or to one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
     /// Must be equal on all nodes: part of the hash that is compared when a node joins.
     Cluster,
-    /// Of this node alone.
+    /// May differ between nodes.
     Node,
 }
 
-/// What a value looks like.
+/// The YAML structure of a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Shape {
     /// A single value; may be given by environment variable.
     Scalar,
     /// A list.
     List,
-    /// A map whose keys are free.
+    /// A map with arbitrary keys.
     Map,
 }
 
-/// One key.
+/// The description of one configuration key.
 #[derive(Clone, Copy, Debug)]
 pub struct Key {
-    /// Path with dots.
+    /// Dotted path, such as `rtc.udp_port`.
     pub path: &'static str,
-    /// What its value looks like.
+    /// YAML structure of the value.
     pub shape: Shape,
-    /// Type and unit, for the reader.
+    /// Type and unit, as shown in the reference.
     pub kind: &'static str,
-    /// Default, for the reader.
+    /// Default value, as shown in the reference.
     pub default: &'static str,
-    /// Where it takes effect.
+    /// Whether the value must be equal on all nodes.
     pub scope: Scope,
-    /// Meaning and danger.
+    /// Description for the reference.
     pub doc: &'static str,
 }
 
@@ -94,7 +93,7 @@ const fn map(key: Key) -> Key {
     }
 }
 
-/// The keys that are acted on, in the order of the reference page.
+/// Returns all supported keys, in the order of the reference page.
 pub fn all() -> impl Iterator<Item = &'static Key> {
     KEYS.iter().chain(connectivity::KEYS).chain(services::KEYS)
 }
@@ -122,7 +121,7 @@ const KEYS: &[Key] = &[
         "proxy_protocol_trusted_cidrs",
         "list of addresses and networks",
         "[]",
-        "Connections from these to any TCP port for clients must begin with a PROXY header, version 1 or 2. No other address may send one.",
+        "Trusted proxies. Their connections to any client TCP port must start with a PROXY header, version 1 or 2. No other address may send one.",
     )),
     map(node(
         "keys",
@@ -134,13 +133,13 @@ const KEYS: &[Key] = &[
         "key_file",
         "path",
         "none",
-        "YAML file with a map as in `keys`, kept apart so that it can have tighter access rights.",
+        "YAML file with a map as in `keys`. A separate file can have stricter permissions.",
     ),
     node(
         "region",
         "text",
         "none",
-        "LiveKit's place for `cluster.region`.",
+        "LiveKit's name for `cluster.region`.",
     ),
     node(
         "development",
@@ -177,7 +176,7 @@ const KEYS: &[Key] = &[
         "logging.json",
         "true or false",
         "false",
-        "One JSON object a line instead of text.",
+        "Write one JSON object per line instead of text.",
     ),
     node(
         "prometheus.port",
@@ -189,13 +188,13 @@ const KEYS: &[Key] = &[
         "prometheus.username",
         "text",
         "none",
-        "User name asked for on the metrics port. Needs `prometheus.password`.",
+        "Basic authentication user for the metrics port. Needs `prometheus.password`.",
     ),
     node(
         "prometheus.password",
         "text",
         "none",
-        "Password asked for on the metrics port. Needs `prometheus.username`.",
+        "Basic authentication password for the metrics port. Needs `prometheus.username`.",
     ),
     node(
         "rtc.udp_port",
@@ -207,7 +206,7 @@ const KEYS: &[Key] = &[
         "rtc.tcp_port",
         "port",
         "7881, or a free port if that is taken",
-        "ICE over TCP, for clients without UDP. It may be the port of `tls.port` and of TURN. 0: off.",
+        "ICE over TCP, for clients without UDP. It may share the port of `tls.port` and of TURN. 0: off.",
     ),
     node(
         "rtc.force_tcp",
@@ -219,7 +218,7 @@ const KEYS: &[Key] = &[
         "rtc.turn_servers",
         "list of servers",
         "[]",
-        "Outside TURN servers. Each has `host`, `port` and `protocol` (udp, tcp, tls). It also has `username` and `credential`, or `secret` or `secret_file` with `ttl` in seconds.",
+        "External TURN servers. Each has `host`, `port` and `protocol` (udp, tcp, tls). It also has `username` and `credential`, or `secret` or `secret_file` with `ttl` in seconds.",
     )),
     node(
         "rtc.bind_address",
@@ -237,19 +236,19 @@ const KEYS: &[Key] = &[
         "rtc.floating_ip",
         "IP address",
         "none",
-        "Address for media that moves: offered to clients first, and taken over together with this node's participants when it dies, so that their media goes on before they notice. Each node has its own; `rtc.udp_port` must be the same on all. See docs/operations.md.",
+        "Floating IP for media, offered to clients first. If this node fails, another node takes over the address with its participants, and media continues without a reconnect. Each node has its own; `rtc.udp_port` must be the same on all. See docs/operations.md.",
     ),
     node(
         "rtc.floating_interface",
         "name",
         "the interface in whose network the address is",
-        "Interface that floating addresses are added to, this node's and those it takes over. Needs `CAP_NET_ADMIN` and `CAP_NET_RAW`.",
+        "Interface to which floating IPs are added, including those taken over from other nodes. Needs `CAP_NET_ADMIN` and `CAP_NET_RAW`.",
     ),
     node(
         "rtc.floating_command",
         "path",
         "none: the address is added to an interface",
-        "Program that moves floating addresses where an interface is not enough (clouds, load balancers): called as `PROGRAM take ADDRESS` and `PROGRAM release ADDRESS`. When `take` returns, the address must be one of this host's.",
+        "Program that assigns floating IPs where ARP is not enough (clouds, load balancers). It is called as `PROGRAM take ADDRESS` and `PROGRAM release ADDRESS`. When `take` returns, the address must be local to this host.",
     ),
     node(
         "rtc.enable_loopback_candidate",
@@ -261,7 +260,7 @@ const KEYS: &[Key] = &[
         "rtc.datachannel_slow_threshold",
         "bits per second",
         "100000",
-        "Senders of reliable data are slowed down to the slowest reader that takes at least this much. Slower readers miss messages. 0: senders wait for every reader.",
+        "Slow-consumer threshold for reliable data. Receivers above this rate apply backpressure to senders, and slower receivers miss messages. 0: senders wait for every receiver.",
     ),
     cluster(
         "rtc.shards",
@@ -279,13 +278,13 @@ const KEYS: &[Key] = &[
         "room.max_participants",
         "number",
         "0 (no limit)",
-        "Most participants in a room unless the room says otherwise.",
+        "Default maximum number of participants in a room.",
     ),
     cluster(
         "room.empty_timeout",
         "seconds",
         "300",
-        "How long a room that nobody joined is kept.",
+        "Time until a room closes if no participant ever joins.",
     ),
     cluster(
         "room.departure_timeout",
@@ -297,19 +296,19 @@ const KEYS: &[Key] = &[
         "room.enable_full_room_in_webhooks",
         "true or false",
         "false",
-        "Events of tracks have the whole room, not only its name and sid.",
+        "Include the full room in track events, not only its name and sid.",
     ),
     map(node(
         "room.room_configurations",
         "map of name to `RoomConfiguration`",
         "none",
-        "Settings, agents and webhooks that `room_preset` of a request or `roomPreset` of a token names. Give all nodes the same.",
+        "Named room presets with settings, agents and webhooks. A request selects one with `room_preset`, a token with `roomPreset`. Use the same value on all nodes.",
     )),
     cluster(
         "room.enable_remote_unmute",
         "true or false",
         "false",
-        "Let the server API unmute tracks. Think of the people whose microphone that is.",
+        "Let the server API unmute tracks. This can turn on a microphone without the user's consent.",
     ),
     cluster(
         "limit.max_metadata_size",
@@ -321,7 +320,7 @@ const KEYS: &[Key] = &[
         "limit.max_attributes_size",
         "bytes",
         "65536",
-        "Largest sum of a participant's attribute names and values. 0: no limit.",
+        "Maximum total size of a participant's attribute names and values. 0: no limit.",
     ),
     cluster(
         "limit.max_room_name_length",
@@ -345,7 +344,7 @@ const KEYS: &[Key] = &[
         "limit.agent_signal_message_size_limit",
         "bytes",
         "2097152",
-        "Largest message of an agent's worker. 0: no limit.",
+        "Maximum message size of an agent's worker. 0: no limit.",
     ),
     cluster(
         "limit.signal_message_size_limit",
@@ -363,19 +362,19 @@ const KEYS: &[Key] = &[
         "limit.num_participants",
         "number",
         "0 (no limit)",
-        "Most participants on this node; more are refused with 503.",
+        "Maximum number of participants on this node; more are refused with 503.",
     ),
     node(
         "limit.max_connections",
         "number",
         "10000",
-        "Most connections of clients at once. A participant has one for signalling, and one for each ICE-TCP connection and TURN allocation. When all are taken, the connection that has waited longest without a request makes room. The node also stays below its limit of open files (`ulimit -Hn`).",
+        "Maximum concurrent client connections. A participant has one for signalling, and one for each ICE-TCP connection and TURN allocation. At the limit, the longest-idle connection is evicted. The node also stays below its limit of open files (`ulimit -Hn`).",
     ),
     node(
         "limit.max_connections_per_address",
         "number",
         "2000",
-        "Most of them from one address (IPv6: from one /64 network). 0: no limit. Loopback addresses are not counted.",
+        "Maximum concurrent connections per IPv4 address or IPv6 /64 network. Loopback is exempt. 0: no limit.",
     ),
     list(node(
         "limit.proxy_addresses",
@@ -393,25 +392,25 @@ const KEYS: &[Key] = &[
         "limit.read_timeout",
         "duration",
         "15s",
-        "How long a client may read nothing while a response waits for it. Then its connection closes, and a participant can resume.",
+        "Time after which a client that does not read pending responses is disconnected. The participant can resume.",
     ),
     node(
         "limit.max_request_memory",
         "bytes",
         "134217728",
-        "Most memory for requests that are being received, of all clients together. 0: no limit.",
+        "Memory budget for partly received requests of all clients. 0: no limit.",
     ),
     node(
         "limit.max_unread_size",
         "bytes",
         "4194304",
-        "Most signal responses that may wait for one client. A client that does not read loses its connection and can resume. 0: no limit.",
+        "Maximum size of the signal responses queued for one client. Above it, the client is disconnected and can resume. 0: no limit.",
     ),
     node(
         "limit.max_unread_memory",
         "bytes",
         "268435456",
-        "Most signal responses that may wait for all clients together; above it, the clients with the most waiting lose their connections first. 0: no limit.",
+        "Maximum size of the signal responses queued for all clients. Above it, slow clients with long queues are disconnected. 0: no limit.",
     ),
     node(
         "limit.max_data_blob_key_length",
@@ -423,55 +422,55 @@ const KEYS: &[Key] = &[
         "limit.max_data_blobs_size",
         "bytes",
         "64000",
-        "Largest sum of a participant's data blobs, keys included. 0: 1 MiB.",
+        "Maximum total size of a participant's data blobs, keys included. 0: 1 MiB.",
     ),
     node(
         "limit.session_changes_per_second",
         "number",
         "50",
-        "Changes of room state (metadata, attributes, mutes, subscriptions, tracks) per session, ten seconds' worth at once. More wait. 0: no limit.",
+        "Rate limit per session for room state changes (metadata, attributes, mutes, subscriptions, tracks), with a ten-second burst. Excess changes are delayed. 0: no limit.",
     ),
     node(
         "limit.session_change_bytes_per_second",
         "bytes",
         "65536",
-        "The same, in bytes.",
+        "Like `limit.session_changes_per_second`, in bytes.",
     ),
     node(
         "limit.joins_per_second",
         "number",
         "0",
-        "New joins at a node, ten seconds' worth at once. More are refused with status 503. Resumes are not counted. 0: no limit.",
+        "Rate limit per node for joins, with a ten-second burst. Excess joins get status 503. Resumes are exempt. 0: no limit.",
     ),
     node(
         "limit.api_changes_per_second",
         "number",
         "2000",
-        "Changes by the server API of a node, ten seconds' worth at once. More are refused with status 429. 0: no limit.",
+        "Rate limit per node for server API writes, with a ten-second burst. Excess calls get status 429. 0: no limit.",
     ),
     node(
         "limit.api_change_bytes_per_second",
         "bytes",
         "4194304",
-        "The same, in bytes.",
+        "Like `limit.api_changes_per_second`, in bytes.",
     ),
     node(
         "limit.offers_per_second",
         "number",
         "10",
-        "Offers of one client that are answered per second. Beyond it only its newest offer is answered, a little later. 0: no limit.",
+        "Rate limit per client for SDP offers. Above it, only the newest offer is answered, after a delay. 0: no limit.",
     ),
     node(
         "limit.update_bytes_per_second",
         "bytes",
         "16384",
-        "Bytes about one participant that each other client is sent per second. Beyond it updates are merged: clients see the newest state a little later. 0: no limit.",
+        "Rate limit for updates about one participant to each other client. Above it, updates are delayed and coalesced. 0: no limit.",
     ),
     node(
         "limit.data_messages_per_second",
         "number",
         "5000",
-        "Data messages that one client may send per second. Beyond it the client is slowed down. 0: no limit.",
+        "Rate limit per client for data messages, enforced by backpressure. 0: no limit.",
     ),
     node(
         "limit.packets_per_second",
@@ -483,13 +482,13 @@ const KEYS: &[Key] = &[
         "signal.ping_interval",
         "seconds",
         "5",
-        "How often clients are told to ping. Smaller values notice a frozen node sooner and cost traffic.",
+        "Ping interval for clients. A shorter interval detects a frozen node sooner and adds traffic.",
     ),
     node(
         "signal.ping_timeout",
         "seconds",
         "15",
-        "After how much silence clients give their signal connection up. Keep it at twice the interval or more.",
+        "Time without a pong after which clients close the signal connection. Use at least twice the interval.",
     ),
     cluster(
         "cluster.name",
@@ -501,7 +500,7 @@ const KEYS: &[Key] = &[
         "cluster.node_id",
         "number, 1 and up",
         "1",
-        "Number of this node, unique in the cluster and never given to another machine while its old record exists.",
+        "ID of this node, unique in the cluster. Do not reuse it for another machine until the old node is removed.",
     ),
     node(
         "cluster.region",
@@ -513,13 +512,13 @@ const KEYS: &[Key] = &[
         "cluster.region_url",
         "URL",
         "`cluster.client_url` of the leader",
-        "Where clients reach this region, such as `wss://fra.rtc.example.org`. Give all its nodes the same.",
+        "URL at which clients reach this region, such as `wss://fra.rtc.example.org`. Use the same value on all its nodes.",
     ),
     list(node(
         "cluster.region_networks",
         "list of CIDR",
         "[]",
-        "Networks of the clients for which this region is the nearest. Give all its nodes the same.",
+        "Client networks for which this region is the nearest. Use the same value on all its nodes.",
     )),
     node(
         "cluster.region_failure_detection",
@@ -531,7 +530,7 @@ const KEYS: &[Key] = &[
         "cluster.data_dir",
         "path",
         "\"flotilla-data\"",
-        "Folder of the Raft log, snapshots and the cluster's certificate. Back it up or lose the node, never share it.",
+        "Folder for the Raft log, snapshots and the cluster certificate. The node cannot recover without it. Never share it between nodes.",
     ),
     node(
         "cluster.bind",
@@ -543,7 +542,7 @@ const KEYS: &[Key] = &[
         "cluster.advertise",
         "host:port",
         "`rtc.node_ip` or the host's address, with the port of `cluster.bind`",
-        "Where the other nodes reach it.",
+        "Cluster address advertised to the other nodes.",
     ),
     node(
         "cluster.relay_ip",
@@ -561,13 +560,13 @@ const KEYS: &[Key] = &[
         "cluster.client_url",
         "URL",
         "http://<address>:<port>",
-        "Where clients reach this very node; shown by the admin API and the demo page.",
+        "URL at which clients reach this specific node. The admin API and the demo page show it.",
     ),
     node(
         "cluster.secret",
         "text, 16 characters or more",
         "none (only `dev` works without)",
-        "Shared by all nodes: authenticates every call between nodes and is the root of the relays' keys. Whoever has it is a node.",
+        "Secret shared by all nodes. It authenticates calls between nodes, and relay keys are derived from it. It grants full access to the cluster.",
     ),
     node(
         "cluster.secret_file",
@@ -579,73 +578,73 @@ const KEYS: &[Key] = &[
         "cluster.seeds",
         "list of host:port",
         "[]",
-        "Cluster addresses of other nodes to join at. Needed once; afterwards the members are known.",
+        "Cluster addresses of the nodes to contact when joining. Needed only for the first start.",
     )),
     cluster(
         "cluster.voters",
         "1, 3, 5 or 7",
         "3",
-        "How many nodes of a region vote. The others follow and take over a dead voter's place.",
+        "Number of Raft voters per region. Other nodes are learners, and are promoted to replace failed voters.",
     ),
     cluster(
         "cluster.heartbeat",
         "duration",
         "50ms",
-        "Time between a leader's heartbeats. It doubles while all members confirm in time, if `election_timeout_max` is six heartbeats or more. Below 30 ms a busy machine causes needless elections.",
+        "Raft heartbeat interval. It doubles while all members respond in time, if `election_timeout_max` is six heartbeats or more. Below 30 ms, a busy machine causes spurious elections.",
     ),
     cluster(
         "cluster.election_timeout_min",
         "duration",
         "150ms",
-        "Least time without the leader before an election. At least twice the heartbeat.",
+        "Minimum Raft election timeout. At least twice the heartbeat.",
     ),
     cluster(
         "cluster.election_timeout_max",
         "duration",
         "300ms",
-        "Greatest such time.",
+        "Maximum Raft election timeout.",
     ),
     cluster(
         "cluster.voter_replace_after",
         "duration",
         "5m",
-        "How long a voter may be unreachable before another node takes its vote.",
+        "Time after which a learner replaces an unreachable voter.",
     ),
     cluster(
         "cluster.failure_detection",
         "duration",
         "500ms",
-        "How long a node may be silent before a majority of the voters takes it for lost and its participants move to other nodes; also how long it may be without contact before it stops sending media by itself. A process that has ended is noticed at once, without this. Smaller values find frozen nodes sooner and need a steadier network: the round trip and its variation must stay well below.",
+        "Time without contact after which a quorum declares a node lost and its participants move. An isolated node stops sending media within the same time. A process exit is detected immediately. Smaller values detect frozen nodes sooner, but RTT and jitter must stay well below the value.",
     ),
     cluster(
         "cluster.node_lost_after",
         "duration",
         "10s",
-        "How long a node that answers may fail to work (its disk or its log stalls, its sessions do not connect, or the leader cannot reach it while others can) before its participants move to other nodes.",
+        "Time after which a reachable but unhealthy node is declared lost. Causes are a stalled disk or log, sessions that do not connect, or a partition from the leader alone.",
     ),
     cluster(
         "cluster.clock_skew_max",
         "duration",
         "5s",
-        "A node whose clock differs by more is not let in: tokens and deadlines would be judged wrongly.",
+        "Maximum clock skew of a joining node. Token expiry and deadlines depend on the clock.",
     ),
     node(
         "cluster.tls.cert_file",
         "path",
         "none (plain)",
-        "PEM certificate of this node for calls between nodes. With it all three of `cluster.tls` are needed, on all nodes.",
+        "PEM certificate for mutual TLS between nodes. All nodes then need `cert_file`, `key_file` and `ca_file`.",
     ),
     node(
         "cluster.tls.key_file",
         "path",
         "none",
-        "PEM private key of that certificate.",
+        "PEM private key of `cert_file`.",
     ),
     node(
         "cluster.tls.ca_file",
         "path",
         "none",
-        "PEM certificates of the authority that both sides of a call are checked against.",
+        "PEM CA certificates for verifying other nodes.",
     ),
     node(
         "cluster.tls.domain",
@@ -663,7 +662,7 @@ const KEYS: &[Key] = &[
         "admin.advertise",
         "host:port",
         "`admin.bind`",
-        "Where operators reach it; part of the node's record.",
+        "Admin address advertised to operators in the node's record.",
     ),
     node(
         "admin.token",
@@ -687,19 +686,19 @@ const KEYS: &[Key] = &[
         "admin.tls.key_file",
         "path",
         "none",
-        "PEM private key of that certificate.",
+        "PEM private key of `cert_file`.",
     ),
     node(
         "admin.tls.client_ca_file",
         "path",
         "none",
-        "PEM certificates of the authority that callers must be certified by.",
+        "PEM CA certificates for verifying clients. Enables mutual TLS.",
     ),
     node(
         "drain.notice",
         "duration",
         "2s",
-        "How long a draining node answers health checks with 406 before the first participant moves. Longer than balancers take to notice: a client that is asked to resume too early is led back here.",
+        "How long a draining node answers health checks with 406 before the first participant moves. It must exceed the load balancer's detection time, or resuming clients return to this node.",
     ),
     node(
         "drain.participants_per_second",
@@ -711,30 +710,30 @@ const KEYS: &[Key] = &[
         "drain.timeout",
         "duration",
         "30s",
-        "How long a process that is asked to stop may take to move its participants, if there is another node. Whoever is left then moves at once.",
+        "Timeout for draining at shutdown, if another node exists. All remaining participants then move at once.",
     ),
     node(
         "rebalance.after",
         "duration",
         "30s",
-        "How long this node must have served clearly more than its share before it asks clients to resume elsewhere.",
+        "How long this node must be overloaded before it asks clients to resume elsewhere.",
     ),
     node(
         "rebalance.participants_per_second",
         "number",
         "0",
-        "How many clients per second are asked to resume elsewhere while this node serves over 20 % (and two participants) more than its share, as after a node has joined. 0: none. Worth it with a balancer that leads new connections to the node with the fewest; each move costs its client a resume.",
+        "Clients asked to resume elsewhere per second while this node exceeds its share by 20 % and two participants. Useful with a least-connections load balancer. 0: off.",
     ),
     node(
         "demo.enabled",
         "true or false",
         "false (true with `dev` and `demo`)",
-        "Serve the demo page and let anybody draw a token from it. Never on a server that strangers can reach.",
+        "Serve the demo page, which issues tokens without authentication. Never enable it on a public server.",
     ),
     node(
         "demo.allow_kill",
         "true or false",
         "false (true with `demo`)",
-        "Let the demo page end the node's process. Needs `demo.enabled`.",
+        "Let the demo page kill the node's process. Needs `demo.enabled`.",
     ),
 ];

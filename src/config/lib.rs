@@ -1,8 +1,7 @@
-//! Configuration: one YAML file with LiveKit's keys and ours, environment variables over it,
-//! parsed once into an immutable [`Config`].
+//! Parses one YAML file and environment overrides into an immutable [`Config`].
 //!
-//! `cli` loads it, `run` hands it round in an `Arc`. [`ClusterConfig`] must be equal on all nodes:
-//! its hash is compared when a node joins. [`keys`] is the table of all keys.
+//! The file accepts LiveKit's keys and Flotilla's own; [`keys`] lists them. [`ClusterConfig`] must
+//! be equal on all nodes: its hash is compared when a node joins.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -32,7 +31,7 @@ pub use services::{Services, Webhooks};
 pub use value::parse_duration;
 use value::{IpList, Period, PortRange};
 
-use flotilla_net::floating_ip::Means;
+use flotilla_net::floating_ip::FloatingIpMethod;
 use flotilla_net::interfaces::wildcard;
 
 /// Why a configuration cannot be used.
@@ -41,36 +40,36 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// File.
+        /// Path of the file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// Not YAML.
+    /// The input is not valid YAML.
     #[error("{origin} is not valid YAML: {reason}")]
     Yaml {
-        /// File or variable.
+        /// The file or environment variable that held the input.
         origin: String,
-        /// Where and why.
+        /// The parser's message.
         reason: String,
     },
-    /// The top is a list or a scalar.
+    /// The top-level value is a list or a scalar.
     #[error("the configuration must be a map of keys, such as `port: 7880`")]
     NotAMap,
-    /// A key nobody knows.
+    /// A key is unknown.
     #[error("unknown configuration key `{path}`{}", nearest.as_ref().map(|n| format!("; did you mean `{n}`?")).unwrap_or_else(|| "; docs/config.md lists all keys".into()))]
     UnknownKey {
-        /// The key.
+        /// Dotted path of the key.
         path: String,
-        /// What may have been meant.
+        /// The most similar known key.
         nearest: Option<String>,
     },
-    /// A value of the wrong kind or out of range.
+    /// A value has the wrong type or is out of range.
     #[error("configuration key `{path}`: {reason}")]
     Value {
-        /// The key.
+        /// Dotted path of the key.
         path: String,
-        /// What is wrong.
+        /// Why the value is invalid.
         reason: String,
     },
 }
@@ -84,7 +83,7 @@ impl ConfigError {
     }
 }
 
-/// What must be equal on all nodes.
+/// Settings that must be equal on all nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterConfig {
     /// Name of the cluster.
@@ -93,39 +92,39 @@ pub struct ClusterConfig {
     pub shards: u16,
     /// Voters per region.
     pub voters: u16,
-    /// Leader's heartbeat.
+    /// Raft heartbeat interval.
     pub heartbeat: Duration,
-    /// Least election time.
+    /// Minimum Raft election timeout.
     pub election_timeout_min: Duration,
-    /// Greatest election time.
+    /// Maximum Raft election timeout.
     pub election_timeout_max: Duration,
-    /// When a dead voter is replaced.
+    /// Time after which an unreachable voter is replaced.
     pub voter_replace_after: Duration,
-    /// Silence that makes a node unreachable.
+    /// Time without contact after which a node counts as unreachable.
     pub failure_detection: Duration,
-    /// When a node that lives but does not work is taken for lost.
+    /// Time after which a reachable but unhealthy node is declared lost.
     pub node_lost_after: Duration,
-    /// Greatest difference of clocks.
+    /// Maximum clock skew of a joining node.
     pub clock_skew_max: Duration,
-    /// Defaults of rooms.
+    /// Default room settings.
     pub room: RoomConfig,
-    /// Limits.
+    /// Size limits for client input.
     pub limit: LimitConfig,
 }
 
-/// Defaults of rooms.
+/// Default room settings.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(default)]
 pub struct RoomConfig {
-    /// Rooms come into being by joining them.
+    /// Whether the first join creates the room.
     pub auto_create: bool,
-    /// Most participants; 0: no limit.
+    /// Maximum participants per room. 0 means no limit.
     pub max_participants: u32,
-    /// Seconds an unused room is kept.
+    /// Seconds until a room closes if no participant ever joins.
     pub empty_timeout: u32,
-    /// Seconds a left room is kept.
+    /// Seconds until a room closes after its last participant leaves.
     pub departure_timeout: u32,
-    /// The server API may unmute.
+    /// Whether the server API may unmute tracks.
     pub enable_remote_unmute: bool,
 }
 
@@ -144,9 +143,9 @@ impl Default for RoomConfig {
 /// An API key and its secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ApiKey {
-    /// Key: `iss` of tokens.
+    /// The API key, which tokens carry in their `iss` claim.
     pub key: String,
-    /// Secret that signs them.
+    /// The secret that signs tokens.
     pub secret: String,
 }
 
@@ -163,13 +162,13 @@ pub struct TlsFiles {
     pub cert_file: PathBuf,
     /// Private key, PEM.
     pub key_file: PathBuf,
-    /// Authority of the other side, PEM.
+    /// CA certificates for verifying the peer, PEM.
     pub ca_file: Option<PathBuf>,
-    /// Name expected in the other side's certificate.
+    /// Name expected in the peer's certificate.
     pub domain: String,
 }
 
-/// A secret that does not print itself.
+/// A string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
 
@@ -182,29 +181,29 @@ impl std::fmt::Debug for Secret {
 /// The whole configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// What all nodes share.
+    /// Settings that must be equal on all nodes.
     pub cluster: ClusterConfig,
-    /// This node's number.
+    /// This node's ID.
     pub node_id: u64,
-    /// Its region.
+    /// Name of this node's region.
     pub region: String,
-    /// What other regions learn of that region, and how it judges them.
+    /// Multi-region settings.
     pub regions: RegionConfig,
-    /// Its data.
+    /// Folder for the Raft log, snapshots and the cluster certificate.
     pub data_dir: PathBuf,
     /// HTTP port.
     pub port: u16,
-    /// Addresses of HTTP and media.
+    /// Listen addresses for HTTP and media.
     pub bind_addresses: Vec<IpAddr>,
     /// HTTP port shared with other nodes of the machine.
     pub shared_port: Option<u16>,
-    /// API keys, the signing one first.
+    /// API keys. The first one signs refreshed tokens.
     pub keys: Vec<ApiKey>,
     /// Development mode.
     pub development: bool,
     /// Log filter.
     pub log_level: String,
-    /// Logs as JSON.
+    /// Whether logs are written as JSON.
     pub log_json: bool,
     /// Metrics port.
     pub prometheus_port: Option<u16>,
@@ -214,68 +213,68 @@ pub struct Config {
     pub udp_port: u16,
     /// Addresses that media listens on; at least one.
     pub media_ips: Vec<IpAddr>,
-    /// TCP, TLS and TURN.
+    /// TCP, TLS and TURN settings.
     pub connectivity: Connectivity,
-    /// Address for media that moves to another node with this node's people.
+    /// This node's floating IP, which fails over together with its participants.
     pub floating: Option<Floating>,
-    /// Addresses offered for media; none: the host's own.
+    /// Addresses advertised as ICE candidates. If empty, the host's addresses are used.
     pub node_ips: Vec<IpAddr>,
-    /// Offer loopback.
+    /// Whether to advertise a loopback ICE candidate.
     pub loopback_candidate: bool,
     /// Seconds between clients' pings.
     pub ping_interval_s: u32,
-    /// Seconds of silence.
+    /// Seconds without a pong after which clients close the signal connection.
     pub ping_timeout_s: u32,
-    /// Cluster port.
+    /// Listen address for Raft and mesh traffic.
     pub cluster_bind: SocketAddr,
-    /// Where others reach it.
+    /// Cluster address advertised to other nodes.
     pub cluster_advertise: Option<String>,
-    /// Where others send media.
+    /// Address to which other nodes relay media.
     pub relay_ip: Option<IpAddr>,
-    /// First port there.
+    /// First UDP port at `relay_ip`.
     pub relay_port: Option<u16>,
-    /// Where clients reach this node.
+    /// URL at which clients reach this node.
     pub client_url: Option<String>,
-    /// Shared secret.
+    /// The cluster secret, shared by all nodes.
     pub secret: Option<Secret>,
-    /// Nodes to join at.
+    /// Cluster addresses of the nodes to contact when joining.
     pub seeds: Vec<String>,
     /// TLS between nodes.
     pub cluster_tls: Option<TlsFiles>,
-    /// Admin port.
+    /// Listen address of the admin service.
     pub admin_bind: SocketAddr,
-    /// Where operators reach it.
+    /// Admin address advertised to operators.
     pub admin_advertise: Option<String>,
-    /// Token of admin calls.
+    /// Bearer token that admin calls must carry.
     pub admin_token: Option<Secret>,
     /// TLS of the admin port.
     pub admin_tls: Option<TlsFiles>,
     /// Serve the demo page.
     pub demo: bool,
-    /// Let the demo page end this process.
+    /// Whether the demo page may kill this process.
     pub demo_kill: bool,
     /// Participants may store data blobs for each other.
     pub data_blobs: bool,
     /// Webhooks, agents, data tracks and named room configurations.
     pub services: Services,
-    /// Most participants here; 0: no limit.
+    /// Maximum participants on this node. 0 means no limit.
     pub participants_max: u32,
-    /// Bits per second. Clients that read reliable data more slowly miss messages; 0: none does.
+    /// Slow-consumer threshold for reliable data, in bits per second. Slower clients miss messages.
+    /// 0 disables the threshold.
     pub slow_data_bps: u64,
-    /// The other limits of this node.
+    /// Per-node connection, memory and rate limits.
     pub limit: NodeLimits,
-    /// How long a draining node tells balancers so before the first participant moves.
+    /// How long a draining node fails health checks before the first participant moves.
     pub drain_notice: Duration,
-    /// Participants asked to resume elsewhere per second while this node has more than its share; 0:
-    /// none.
+    /// Participants moved per second while this node is overloaded. 0 disables rebalancing.
     pub rebalance_per_second: u32,
-    /// How long it must have had more.
+    /// How long this node must be overloaded before rebalancing starts.
     pub rebalance_after: Duration,
     /// Participants moved off this node per second while it drains.
     pub drain_per_second: u32,
-    /// Longest wait for that when the process is asked to stop.
+    /// Timeout for draining at shutdown.
     pub drain_timeout: Duration,
-    /// LiveKit's keys that were given and have no effect.
+    /// Configured LiveKit keys that have no effect.
     pub ignored: Vec<strict::Ignored>,
 }
 
@@ -413,7 +412,7 @@ struct Demo {
 }
 
 impl Config {
-    /// Reads a file, lays the environment over it and parses.
+    /// Loads the configuration from `path` or `body`, then applies the environment and `overrides`.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -423,14 +422,14 @@ impl Config {
         overrides: &[(&str, Value)],
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, ConfigError> {
-        Self::load_over(&[], path, body, overrides, environment)
+        Self::load_with_defaults(&[], path, body, overrides, environment)
     }
 
-    /// The same with values for keys that neither the file nor the environment sets.
+    /// Like [`Self::load`], with `defaults` for keys that no other source sets.
     ///
     /// # Errors
     /// See [`ConfigError`].
-    pub fn load_over(
+    pub fn load_with_defaults(
         defaults: &[(&str, Value)],
         path: Option<&Path>,
         body: Option<&str>,
@@ -446,7 +445,8 @@ impl Config {
             (None, None) => Value::Mapping(serde_norway::Mapping::new()),
         };
         let is_strict = environment(strict::LENIENT).as_deref() != Some("true");
-        // Before a variable can replace a section of the wrong shape.
+        // Check the file first, because an environment variable could overwrite a malformed
+        // section.
         strict::check(&root, is_strict)?;
         strict::overlay(&mut root, &environment);
         if let Some(text) = environment("LIVEKIT_KEYS") {
@@ -464,11 +464,12 @@ impl Config {
     }
 
     fn from_tree(root: Value, ignored: Vec<strict::Ignored>) -> Result<Self, ConfigError> {
-        access::check_given(&root)?;
-        let NodeFile { limit } = typed(root.clone())?;
+        access::check_not_empty(&root)?;
+        let NodeFile { limit } = deserialize_tree(root.clone())?;
         limit.check()?;
-        let connectivity = Connectivity::new(typed(root.clone())?)?;
-        let (file, services): (File, _) = (typed(root.clone())?, typed(root)?);
+        let connectivity = Connectivity::new(deserialize_tree(root.clone())?)?;
+        let (file, services): (File, _) =
+            (deserialize_tree(root.clone())?, deserialize_tree(root)?);
         let mut keys = parse_keys(&file.keys)?;
         if let Some(path) = &file.key_file {
             let tree = parse_yaml(&path.display().to_string(), &read(path)?)?;
@@ -512,7 +513,7 @@ impl Config {
         access::check_api_keys(&keys, file.development)?;
         access::check_demo(&file.demo)?;
         let prometheus_auth =
-            access::metrics_user(file.prometheus.username, file.prometheus.password)?;
+            access::metrics_credentials(file.prometheus.username, file.prometheus.password)?;
         Ok(Self {
             node_id: range(
                 "cluster.node_id",
@@ -635,7 +636,7 @@ impl Config {
 }
 
 impl ClusterConfig {
-    /// Equal on nodes whose configuration fits together.
+    /// Returns the hash that nodes compare to detect a configuration mismatch.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         // `Debug` of these plain values is stable within a version, and nodes of different versions
@@ -683,7 +684,8 @@ fn parse_cluster(file: &File, shards: u16) -> Result<ClusterConfig, ConfigError>
             "must be greater than cluster.election_timeout_min",
         ));
     }
-    // Below, a scheduling delay of a busy machine looks like death; above, nobody waits so long.
+    // A shorter timeout mistakes scheduling delays for failures. Clients give up before a longer
+    // one expires.
     let sane = Duration::from_millis(100)..=Duration::from_secs(60);
     if !sane.contains(&cluster.failure_detection) {
         return Err(ConfigError::value(
@@ -700,8 +702,8 @@ fn parse_cluster(file: &File, shards: u16) -> Result<ClusterConfig, ConfigError>
     Ok(cluster)
 }
 
-/// The tree as typed values; an error names the key.
-fn typed<T: DeserializeOwned + Default>(root: Value) -> Result<T, ConfigError> {
+/// Deserializes the YAML tree. An error names the offending key.
+fn deserialize_tree<T: DeserializeOwned + Default>(root: Value) -> Result<T, ConfigError> {
     if root.is_null() {
         return Ok(T::default());
     }
@@ -758,13 +760,13 @@ fn range(path: &str, value: u64, min: u64, max: u64) -> Result<u64, ConfigError>
     }
 }
 
-/// An address that moves, and how.
+/// Floating IP settings.
 #[derive(Clone, Debug)]
 pub struct Floating {
-    /// The address.
+    /// This node's floating IP.
     pub address: IpAddr,
-    /// How it is brought to a node.
-    pub means: Means,
+    /// How floating IPs are assigned to this host.
+    pub method: FloatingIpMethod,
 }
 
 fn floating(
@@ -799,7 +801,7 @@ fn floating(
     }
     Ok(Some(Floating {
         address,
-        means: Means {
+        method: FloatingIpMethod {
             command: rtc.floating_command.clone(),
             interface: rtc.floating_interface.clone(),
         },
@@ -813,7 +815,7 @@ fn check_ports(udp: PortRange, shards: u16) -> Result<(), ConfigError> {
     if udp.first != 0 && room < shards - 1 {
         return Err(ConfigError::value(
             "rtc.udp_port",
-            format!("{shards} shards need {shards} ports from the first one on"),
+            format!("{shards} shards need {shards} consecutive ports"),
         ));
     }
     Ok(())

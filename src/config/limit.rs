@@ -1,8 +1,8 @@
-//! Limits that clients can meet: the section `limit` of the configuration.
+//! Limits on clients: the `limit` section of the configuration.
 //!
-//! [`LimitConfig`] must be equal on all nodes. [`NodeLimits`] belongs to one node, as nodes may differ in
-//! size; new limits belong there, because the hash of [`super::ClusterConfig`] must stay the same while
-//! nodes are upgraded. `docs/operations.md` has a table of all limits.
+//! [`LimitConfig`] must be equal on all nodes, while [`NodeLimits`] may differ. Add new limits to
+//! [`NodeLimits`], because the hash of [`super::ClusterConfig`] must not change during a rolling
+//! upgrade. `docs/operations.md` lists all limits.
 
 use std::time::Duration;
 
@@ -13,25 +13,25 @@ use serde::{Deserialize, Deserializer};
 use super::ConfigError;
 use super::value::Period;
 
-/// Limits; 0 means no limit where the reference says so.
+/// Cluster-wide size limits. 0 means no limit.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(default)]
 pub struct LimitConfig {
-    /// Bytes of metadata.
+    /// Maximum size of room or participant metadata, in bytes.
     pub max_metadata_size: usize,
-    /// Bytes of attributes.
+    /// Maximum total size of a participant's attributes, in bytes.
     pub max_attributes_size: usize,
-    /// Bytes of a room name.
+    /// Maximum length of a room name, in bytes.
     pub max_room_name_length: usize,
-    /// Bytes of an identity.
+    /// Maximum length of a participant identity, in bytes.
     pub max_participant_identity_length: usize,
-    /// Bytes of a name.
+    /// Maximum length of a display name, in bytes.
     pub max_participant_name_length: usize,
-    /// Bytes of a signal message.
+    /// Maximum size of a signal message, in bytes.
     pub signal_message_size_limit: usize,
-    /// Bytes of an API request.
+    /// Maximum size of a server API request body, in bytes.
     pub max_api_request_body_size: usize,
-    /// Participants on this node; belongs to [`Config::participants_max`].
+    /// Parsed here for [`crate::Config::participants_max`], and excluded from the cluster hash.
     #[serde(rename = "num_participants")]
     pub(crate) participants_max: u32,
 }
@@ -51,49 +51,49 @@ impl Default for LimitConfig {
     }
 }
 
-/// Limits of one node; 0 means no limit where the reference says so.
+/// Per-node limits. `docs/config.md` gives the meaning of 0 for each.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(default)]
 pub struct NodeLimits {
-    /// TCP connections to the HTTP port at once.
+    /// Maximum concurrent client connections.
     pub max_connections: usize,
-    /// Those of one address; for IPv6, of one /64 network.
+    /// Maximum concurrent connections per IPv4 address or IPv6 /64 network.
     pub max_connections_per_address: usize,
-    /// Addresses that carry the connections of many clients.
+    /// Proxy addresses, which are exempt from the per-address limit.
     pub proxy_addresses: Vec<Network>,
     /// How long a client may take for a request's headers, and how long its body may pause.
     #[serde(deserialize_with = "period")]
     pub request_timeout: Duration,
-    /// How long a client may read nothing of what is sent to it.
+    /// Time after which a client that does not read pending output is disconnected.
     #[serde(deserialize_with = "period")]
     pub read_timeout: Duration,
-    /// Bytes of requests that are being received, of all clients together.
+    /// Memory budget for partly received requests of all clients, in bytes.
     pub max_request_memory: usize,
-    /// Bytes of signal responses that wait for one client.
+    /// Maximum bytes of signal responses queued for one client.
     pub max_unread_size: usize,
-    /// Bytes of signal responses that wait for all clients together.
+    /// Maximum bytes of signal responses queued for all clients.
     pub max_unread_memory: usize,
-    /// Bytes of a data blob's key.
+    /// Maximum length of a data blob key, in bytes.
     pub max_data_blob_key_length: usize,
-    /// Bytes of all data blobs of a participant, keys included.
+    /// Maximum bytes of one participant's data blobs, keys included.
     pub max_data_blobs_size: usize,
-    /// Changes of the log per second and session.
+    /// Maximum Raft proposals per second for each session.
     pub session_changes_per_second: u32,
-    /// Bytes of changes of the log per second and session.
+    /// Maximum proposed bytes per second for each session.
     pub session_change_bytes_per_second: u32,
-    /// New joins per second at this node.
+    /// Maximum joins per second on this node.
     pub joins_per_second: u32,
-    /// Changes of the log per second by the server API of this node.
+    /// Maximum Raft proposals per second from this node's server API.
     pub api_changes_per_second: u32,
-    /// Bytes of changes of the log per second by the server API of this node.
+    /// Maximum proposed bytes per second from this node's server API.
     pub api_change_bytes_per_second: u32,
-    /// Offers of one client that are answered per second.
+    /// Maximum SDP offers answered per second for each client.
     pub offers_per_second: u32,
-    /// Bytes about one participant that another client is sent per second.
+    /// Maximum bytes per second of updates about one participant to each other client.
     pub update_bytes_per_second: u32,
-    /// Data messages of one client per second.
+    /// Maximum data messages per second from each client.
     pub data_messages_per_second: u32,
-    /// Media packets per second and connection.
+    /// Maximum media packets per second from each peer connection.
     pub packets_per_second: u32,
 }
 
@@ -123,7 +123,7 @@ impl Default for NodeLimits {
     }
 }
 
-/// The section of a node's own limits, in a file that may have others.
+/// Extracts the per-node limits from the configuration file.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub(crate) struct NodeFile {

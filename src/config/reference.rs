@@ -1,10 +1,10 @@
-//! The reference page of the configuration (`docs/config.md`), written from the table of keys.
+//! Generates the configuration reference (`docs/config.md`) from the key table.
 
 use std::fmt::Write as _;
 
 use super::keys::{self, Scope};
 
-/// The page.
+/// Renders the configuration reference as Markdown.
 #[must_use]
 pub fn render() -> String {
     let mut page = String::from(
@@ -58,7 +58,7 @@ fn cell(text: &str) -> String {
     text.replace('|', "\\|")
 }
 
-/// What becomes of each key of LiveKit's server 1.14, for `docs/migrating-from-livekit.md`.
+/// Renders the support status of each LiveKit 1.14 key, for `docs/migrating-from-livekit.md`.
 #[must_use]
 pub fn livekit_table() -> String {
     let mut table = String::from("| key | here |\n|---|---|\n");
@@ -77,7 +77,7 @@ pub fn livekit_table() -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn page_is_current() {
+    fn config_reference_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/config.md");
         let stored = std::fs::read_to_string(path).unwrap_or_default();
         assert!(

@@ -1,4 +1,4 @@
-//! The keys `cluster.region_*`. The values of the region's leader count.
+//! The keys `cluster.region_*`. The values on the region's Raft leader take effect.
 
 use std::time::Duration;
 
@@ -6,17 +6,18 @@ use ipnet::IpNet;
 
 use super::ConfigError;
 
-/// Networks of one region. All regions keep them, and compare each asked address with them.
+/// Maximum client networks per region. Every region stores them and scans them for each
+/// nearest-region lookup.
 const NETWORKS_MAX: usize = 4096;
 
-/// What other regions learn of this one, and how it judges them.
+/// A region's advertised URL and client networks, and its failure timeout for other regions.
 #[derive(Clone, Debug)]
 pub struct RegionConfig {
-    /// Where clients reach the region.
+    /// URL at which clients reach the region.
     pub url: Option<String>,
-    /// Networks of the clients for which it is the nearest.
+    /// Client networks for which this region is the nearest.
     pub networks: Vec<IpNet>,
-    /// Time without a message after which another region is silent.
+    /// Time without a message after which another region is reported as silent.
     pub failure_detection: Duration,
 }
 
@@ -38,12 +39,12 @@ impl RegionConfig {
         if networks.len() > NETWORKS_MAX {
             return Err(ConfigError::value(
                 "cluster.region_networks",
-                format!("at most {NETWORKS_MAX} are possible"),
+                format!("at most {NETWORKS_MAX} networks are allowed"),
             ));
         }
         let failure_detection = failure_detection.unwrap_or(Duration::from_secs(5));
         if failure_detection < Duration::from_secs(3) {
-            let why = "must be 3s or more: a feed takes that long to get round one frozen node";
+            let why = "must be 3s or more: a feed takes that long to fail over from a frozen node";
             return Err(ConfigError::value("cluster.region_failure_detection", why));
         }
         Ok(Self {

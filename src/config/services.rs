@@ -14,27 +14,27 @@ use serde::Deserialize;
 
 use super::{ApiKey, ConfigError, access};
 
-/// What applications get besides calls.
+/// Settings for webhooks, room presets, data tracks and agents.
 #[derive(Clone, Debug)]
 pub struct Services {
-    /// The keys `webhook.*`.
+    /// Webhook settings.
     pub webhooks: Webhooks,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
     /// Clients may publish data tracks.
     pub data_tracks: bool,
-    /// Bytes of a worker's message.
+    /// Maximum size of an agent worker's message, in bytes.
     pub worker_message_bytes_max: usize,
 }
 
-/// The keys `webhook.*`.
+/// Webhook settings (`webhook.*`).
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Webhooks {
-    /// One for each URL.
+    /// One webhook per configured URL.
     #[serde(skip)]
     pub all: BTreeSet<Webhook>,
-    /// The key that signs, unless a room's webhook names another.
+    /// The API key that signs events, unless a room's webhook names another.
     pub api_key: String,
     urls: Vec<String>,
     filter_params: FilterParams,
@@ -72,7 +72,8 @@ impl Services {
         let mut webhooks = file.webhook;
         webhooks.allow_own_addresses.get_or_insert(file.development);
         for url in std::mem::take(&mut webhooks.urls) {
-            // The leader's own key signs, so a change of that key keeps the queue.
+            // An empty signing key selects the leader's configured key, so queued events survive a
+            // key rotation.
             let config = WebhookConfig {
                 url,
                 signing_key: String::new(),
@@ -85,7 +86,7 @@ impl Services {
                 ..webhook
             });
         }
-        // A development node gets its key later.
+        // `keys` may be empty, because `flotilla dev` adds its API key after parsing.
         let is_known = |name: &str| {
             name.is_empty() || keys.is_empty() || keys.iter().any(|key| key.key == name)
         };
@@ -139,10 +140,11 @@ impl Webhooks {
         url.host()?.trim_matches(['[', ']']).parse().ok()
     }
 
-    /// Whether a webhook may go to an address. `own` are the node's addresses besides those of its interfaces.
+    /// Checks whether webhooks may be sent to `ip`. `own` lists node addresses that are on no local
+    /// interface.
     ///
     /// # Errors
-    /// Why not, with the key that decides.
+    /// Returns a message that names the configuration key that blocks the address.
     pub fn check(&self, ip: IpAddr, own: &[IpAddr]) -> Result<(), String> {
         let ip = ip.to_canonical();
         let is_in = |list: &[Network]| list.iter().any(|net| net.contains(ip));
@@ -181,7 +183,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn a_webhook_that_cannot_work_is_refused_with_its_key() {
+    fn invalid_or_blocked_webhook_is_refused_with_its_key() {
         for (webhook, refusal) in [
             ("urls: ['http://10.9.8.7/hook', 'https://example.org']", ""),
             ("urls: ['example.org']", "http://"),

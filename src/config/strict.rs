@@ -1,24 +1,25 @@
-//! Refuses unknown keys by name, warns of LiveKit's that have no effect, and lays environment
-//! variables over the file. Works on the YAML tree, before it becomes a typed value.
+//! Operations on the untyped YAML tree: refuses unknown keys, collects ignored LiveKit keys, and
+//! applies environment overrides.
 
 use serde_norway::{Mapping, Value};
 
 use super::ConfigError;
 use super::keys::{self, Shape};
 
-/// A key of LiveKit's that has no effect here.
+/// A configured key that has no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ignored {
-    /// Its path.
+    /// Dotted path of the key.
     pub path: String,
-    /// Why.
+    /// Why the key is ignored.
     pub because: &'static str,
 }
 
-/// Walks the tree; the first unknown key is an error.
+/// Checks all keys and returns the ignored ones.
 ///
 /// # Errors
-/// `UnknownKey` with the nearest known key, or `NotAMap` if the whole is not a map.
+/// Returns `UnknownKey` for the first unknown key if `is_strict`, or `NotAMap` if the root is not a
+/// map.
 pub fn check(root: &Value, is_strict: bool) -> Result<Vec<Ignored>, ConfigError> {
     let mut ignored = Vec::new();
     match root {
@@ -51,7 +52,7 @@ fn walk(
         if let Some((_, because)) = keys::ignored().find(|(known, _)| *known == path) {
             ignored.push(Ignored { because, path });
         } else if keys::all().any(|key| key.path == path) {
-            // A leaf; its type is checked by the typed structures.
+            // The key is known. Deserialization checks its type later.
         } else if is_section(&path) {
             match value {
                 Value::Mapping(inner) => walk(&path, inner, is_strict, ignored)?,
@@ -87,7 +88,7 @@ fn is_section(path: &str) -> bool {
     keys::all().any(|key| is_below(key.path)) || keys::ignored().any(|(known, _)| is_below(known))
 }
 
-/// The known key that looks most like it; `None` if nothing comes near.
+/// Returns the known key most similar to `path`, or `None` if none is close.
 #[must_use]
 pub fn nearest(path: &str) -> Option<String> {
     let last = |text: &str| text.rsplit('.').next().unwrap_or(text).to_owned();
@@ -96,7 +97,7 @@ pub fn nearest(path: &str) -> Option<String> {
         .map(|key| key.path)
         .chain(keys::ignored().map(|(path, _)| path))
         .map(|known| {
-            // The right name in the wrong section is as good a hint as a slip in the right one.
+            // Suggest both for typos and for correct names in the wrong section.
             let whole = strsim::jaro_winkler(path, known);
             let leaf = strsim::jaro_winkler(&name, &last(known)) - 0.02;
             (whole.max(leaf), known)
@@ -106,8 +107,8 @@ pub fn nearest(path: &str) -> Option<String> {
         .map(|(_, known)| known.to_owned())
 }
 
-/// Lays variables over the tree: `LIVEKIT_RTC_UDP_PORT` and `FLOTILLA_RTC_UDP_PORT` set
-/// `rtc.udp_port`. The second form wins.
+/// Applies environment overrides. `LIVEKIT_RTC_UDP_PORT` and `FLOTILLA_RTC_UDP_PORT` both set
+/// `rtc.udp_port`, and the latter takes precedence.
 pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
     for (name, path) in [
         ("REDIS_HOST", "redis.address"),
@@ -128,7 +129,7 @@ pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
     }
 }
 
-/// A scalar as YAML reads it; text stays text.
+/// Parses a YAML boolean or number. Any other input becomes a string.
 #[must_use]
 pub fn scalar(text: &str) -> Value {
     match serde_norway::from_str(text) {
@@ -147,7 +148,7 @@ pub fn set_default(root: &mut Value, path: &str, value: Value) {
     }
 }
 
-/// Sets one key, building the sections on the way.
+/// Sets one key and creates missing parent sections.
 pub fn set(root: &mut Value, path: &str, value: Value) {
     if !root.is_mapping() {
         *root = Value::Mapping(Mapping::new());
@@ -170,14 +171,15 @@ fn variable(prefix: &str, path: &str) -> String {
     format!("{prefix}{}", path.replace('.', "_").to_uppercase())
 }
 
-/// The key or section without effect that an environment variable sets.
+/// Returns the ignored key or section that the environment variable `name` sets, if any.
 #[must_use]
 pub fn ignored_variable(name: &str) -> Option<Ignored> {
     let sets = |path| {
         name.strip_prefix(&variable("LIVEKIT_", path))
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('_'))
     };
-    // These two are for SDKs, and often in a server's environment too.
+    // `LIVEKIT_API_KEY` and `LIVEKIT_API_SECRET` are SDK variables, not keys of the ignored `api`
+    // section.
     let (path, because) = keys::ignored().find(|(path, _)| {
         sets(path) && !["LIVEKIT_API_KEY", "LIVEKIT_API_SECRET"].contains(&name)
     })?;
@@ -187,7 +189,7 @@ pub fn ignored_variable(name: &str) -> Option<Ignored> {
     })
 }
 
-/// A value from a variable or a flag. A list's items are separated by commas.
+/// Parses the value of an environment variable or flag. Commas separate list items.
 #[must_use]
 pub fn value_of(shape: Shape, text: &str) -> Value {
     match shape {

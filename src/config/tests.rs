@@ -13,7 +13,7 @@ fn load(text: &str) -> Result<Config, ConfigError> {
 }
 
 #[test]
-fn livekit_file_starts() {
+fn livekit_config_loads_and_reports_ignored_keys() {
     let config = load(
         "port: 7880\nbind_addresses: ['']\nrtc:\n  udp_port: 7882-7892\n  tcp_port: 7881\n  use_external_ip: false\nredis:\n  address: localhost:6379\nkeys:\n  key1: secret1\n  key2: 424242\nlogging:\n  level: info\n  pion_level: error\nroom:\n  auto_create: false\n",
     )
@@ -30,7 +30,7 @@ fn livekit_file_starts() {
 }
 
 #[test]
-fn a_floating_address_is_nothing_elses() {
+fn floating_ip_needs_a_dedicated_address_and_a_fixed_port() {
     let text = |rtc: &str| format!("bind_addresses: [10.0.0.1]\nrtc:\n  node_ip: 10.0.0.2\n{rtc}");
     let config = load(&text(
         "  floating_ip: 10.0.0.9\n  floating_interface: eth1\n",
@@ -38,7 +38,7 @@ fn a_floating_address_is_nothing_elses() {
     .expect("valid");
     let floating = config.floating.expect("one");
     assert_eq!(floating.address.to_string(), "10.0.0.9");
-    assert_eq!(floating.means.interface.as_deref(), Some("eth1"));
+    assert_eq!(floating.method.interface.as_deref(), Some("eth1"));
     assert!(load(&text("")).expect("valid").floating.is_none());
     for (rtc, key) in [
         ("  floating_ip: 10.0.0.1\n", "rtc.floating_ip"),
@@ -57,7 +57,7 @@ fn a_floating_address_is_nothing_elses() {
 }
 
 #[test]
-fn unknown_key_is_named_with_the_nearest() {
+fn unknown_key_error_suggests_a_similar_key() {
     for (text, path, expected) in [
         ("rtc:\n  udp_prot: 1\n", "rtc.udp_prot", "rtc.udp_port"),
         ("prot: 1\n", "prot", "port"),
@@ -88,7 +88,7 @@ fn unknown_key_is_named_with_the_nearest() {
 }
 
 #[test]
-fn wrong_values_name_their_key() {
+fn invalid_value_error_names_the_key() {
     for (text, part) in [
         ("port: many\n", "`port`"),
         ("rtc:\n  shards: 0\n", "`rtc.shards`"),
@@ -110,7 +110,7 @@ fn wrong_values_name_their_key() {
 }
 
 #[test]
-fn settings_that_look_closed_and_are_open_are_refused() {
+fn empty_weak_or_incomplete_credentials_are_refused() {
     for (text, parts) in [
         ("admin:\n  token: ''\n", ["`admin.token`", "remove the key"]),
         (
@@ -157,7 +157,7 @@ fn settings_that_look_closed_and_are_open_are_refused() {
 }
 
 #[test]
-fn short_secrets_are_for_development_and_private_networks() {
+fn short_api_secrets_need_development_mode_or_private_addresses() {
     let public: IpAddr = "1.2.3.4".parse().expect("is an address");
     let private = [
         "10.0.0.1",
@@ -187,7 +187,7 @@ fn short_secrets_are_for_development_and_private_networks() {
 }
 
 #[test]
-fn limits_of_a_node_are_its_own() {
+fn node_limits_are_validated_and_excluded_from_the_cluster_hash() {
     let config = load(
         "limit:\n  max_connections: 5\n  proxy_addresses: [10.0.0.0/8, '::1']\n  request_timeout: 3s\n",
     )
@@ -208,7 +208,7 @@ fn limits_of_a_node_are_its_own() {
 }
 
 #[test]
-fn environment_lies_over_the_file() {
+fn environment_overrides_file_and_flags_override_environment() {
     let environment = |name: &str| match name {
         "LIVEKIT_PORT" => Some("1000".to_owned()),
         "FLOTILLA_PORT" => Some("2000".to_owned()),
@@ -227,7 +227,7 @@ fn environment_lies_over_the_file() {
 }
 
 #[test]
-fn hash_covers_what_must_be_equal_and_nothing_else() {
+fn hash_covers_only_cluster_settings() {
     let base = load("").expect("valid").cluster.hash();
     assert_eq!(
         base,
@@ -246,7 +246,7 @@ fn hash_covers_what_must_be_equal_and_nothing_else() {
 }
 
 #[test]
-fn table_names_each_key_once_and_none_is_both() {
+fn supported_keys_are_unique_and_not_ignored() {
     let mut seen = BTreeSet::new();
     for key in keys::all() {
         assert!(seen.insert(key.path), "{} twice", key.path);
@@ -259,8 +259,8 @@ fn table_names_each_key_once_and_none_is_both() {
 }
 
 #[test]
-fn every_key_of_the_table_is_read() {
-    // A value of a type that no key has must be an error for each of them.
+fn every_documented_key_is_parsed() {
+    // No key accepts this value, so loading fails exactly if the key is parsed.
     for key in keys::all().filter(|key| key.path != "keys") {
         let mut root = serde_norway::Value::Null;
         let wrong = serde_norway::from_str("{a: [b]}").expect("yaml");
@@ -271,7 +271,7 @@ fn every_key_of_the_table_is_read() {
 }
 
 #[test]
-fn durations() {
+fn parse_duration_accepts_go_syntax() {
     for (text, expected) in [
         ("50ms", Some(50)),
         ("1.5s", Some(1500)),
@@ -289,7 +289,7 @@ fn durations() {
     }
 }
 
-/// The tables of `docs/operations.md`, "Limits", without their heads.
+/// Returns the table rows of the "Limits" section in `docs/operations.md`, without headers.
 fn table_of_limits() -> Vec<String> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations.md");
     let page = std::fs::read_to_string(path).expect("is readable");
@@ -301,15 +301,12 @@ fn table_of_limits() -> Vec<String> {
     rows.map(str::to_owned).collect()
 }
 
-/// All sources in a folder, without tests and the demo page.
+/// Concatenates all Rust sources in a folder, except tests.
 fn sources(folder: &Path) -> String {
     let mut all = String::new();
     for entry in std::fs::read_dir(folder).expect("is readable") {
         let path = entry.expect("is readable").path();
-        if path
-            .file_stem()
-            .is_some_and(|name| name == "tests" || name == "page")
-        {
+        if path.file_stem().is_some_and(|name| name == "tests") {
             continue;
         }
         if path.is_dir() {
@@ -321,7 +318,7 @@ fn sources(folder: &Path) -> String {
     all
 }
 
-/// What stands between backticks and is a name: of a key, or of a metric without its labels.
+/// Returns the backticked key and metric names in `row`, without metric labels.
 fn names(row: &str) -> Vec<&str> {
     let quoted = row.split('`').skip(1).step_by(2);
     quoted
@@ -330,7 +327,7 @@ fn names(row: &str) -> Vec<&str> {
 }
 
 #[test]
-fn the_table_of_limits_is_whole_and_names_what_exists() {
+fn documented_limits_match_keys_and_metrics() {
     let rows = table_of_limits();
     let named: BTreeSet<&str> = rows.iter().flat_map(|row| names(row)).collect();
     for key in keys::all().filter(|key| key.path.starts_with("limit.")) {
@@ -359,7 +356,7 @@ fn the_table_of_limits_is_whole_and_names_what_exists() {
 }
 
 #[test]
-fn the_migration_page_has_the_present_table_of_livekits_keys() {
+fn migration_guide_key_table_is_up_to_date() {
     let page = include_str!("../../docs/migrating-from-livekit.md");
     let table = super::reference::livekit_table();
     assert!(!table.contains("unknown"), "{table}");
@@ -370,7 +367,7 @@ fn the_migration_page_has_the_present_table_of_livekits_keys() {
 }
 
 #[test]
-fn variables_set_lists_and_those_without_effect_are_named() {
+fn environment_sets_lists_and_reports_ignored_keys() {
     let variables = [
         (
             "LIVEKIT_WEBHOOK_URLS",

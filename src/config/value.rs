@@ -1,4 +1,4 @@
-//! Values of the configuration file that YAML has no type for.
+//! Parsers for durations, IP lists and port ranges.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
-/// A duration with its unit, as Go writes it: `50ms`, `1.5s`, `2m`, `1h30m`.
+/// A duration in Go syntax: `50ms`, `1.5s`, `2m`, `1h30m`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Period(pub(crate) Duration);
 
@@ -21,7 +21,7 @@ impl<'de> Deserialize<'de> for Period {
     }
 }
 
-/// Reads a duration; `None` if it is none.
+/// Parses a duration in Go syntax, such as `1h30m`. Returns `None` for invalid input.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
@@ -50,7 +50,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(total).ok()
 }
 
-/// IP addresses with commas between them, as LiveKit writes an IPv4 and an IPv6 one.
+/// Comma-separated IP addresses, LiveKit's syntax for a dual-stack `node_ip`.
 #[derive(Default)]
 pub(crate) struct IpList(pub(crate) Vec<IpAddr>);
 
@@ -69,7 +69,7 @@ impl<'de> Deserialize<'de> for IpList {
     }
 }
 
-/// One port, or the first and last of several.
+/// A single port or an inclusive port range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PortRange {
     pub(crate) first: u16,

@@ -1,9 +1,8 @@
-//! Addresses that move: which of them this node holds, and how it takes and gives one back.
+//! Floating IPs: the table of addresses that this node holds, and their assignment to the host.
 //!
-//! `flotilla_node::control::floating_ip` decides, this carries out: on Linux the address is added to the
-//! interface of its network for a few seconds at a time, so that it goes away with the process that no
-//! longer asks for it, and the network is told by gratuitous ARP; elsewhere, or if configured, a command
-//! does it. Addresses of the loopback network need neither.
+//! On Linux, an address is added to an interface with a short lifetime and announced by gratuitous
+//! ARP. It expires if the process stops renewing it. An external command can replace this
+//! mechanism. Loopback addresses need no assignment.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,58 +16,59 @@ use tokio::process::Command;
 #[cfg(target_os = "linux")]
 mod interface;
 
-/// How long an address stays on its interface without being asked for again. Whole seconds, the
-/// kernel's measure; more leaves a dead process's address there for longer.
-pub const KEPT: Duration = Duration::from_secs(3);
-/// How long a command may take.
-const COMMAND_MAX: Duration = Duration::from_secs(5);
+/// Lifetime of a floating IP on its interface unless it is renewed, in whole seconds. It bounds how
+/// long the address outlives a crashed process.
+pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(3);
+/// Timeout for the external command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The addresses that this node holds, with their numbers. Cheap to clone.
+/// Maps this node's floating IPs to local socket numbers. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Moving {
-    /// Written by the task that takes addresses, read by sessions; nothing waits while it is held.
-    known: Arc<Mutex<Vec<Known>>>,
+pub struct FloatingIps {
+    /// Written by the floating IP task and read by sessions. The lock is never held across an
+    /// await.
+    slots: Arc<Mutex<Vec<Slot>>>,
 }
 
-/// An address that is held, or was.
-struct Known {
+/// A floating IP that this node holds or has held.
+struct Slot {
     number: Local,
     address: IpAddr,
     is_held: bool,
 }
 
-impl Moving {
-    fn lock(&self) -> MutexGuard<'_, Vec<Known>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+impl FloatingIps {
+    fn lock(&self) -> MutexGuard<'_, Vec<Slot>> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The address with this number; `None` for that of the main socket.
+    /// Returns the floating IP with this socket number, or `None` if this node holds no such
+    /// address.
     #[must_use]
     pub fn address(&self, number: Local) -> Option<IpAddr> {
-        let known = self.lock();
-        let held = known
+        let slots = self.lock();
+        let held = slots
             .iter()
-            .find(|known| known.number == number && known.is_held);
+            .find(|slot| slot.number == number && slot.is_held);
         held.map(|held| held.address)
     }
 
-    /// Notes an address as held, and gives its number: the one that it had before, so that clients whose
-    /// paths are marked with it are served again, or one that no address of late has had. `None` if all
-    /// are in use.
+    /// Marks an address as held and returns its socket number, or `None` if all numbers are in use.
+    /// A reacquired address gets its previous number, so that existing client paths work again.
     pub fn insert(&self, address: IpAddr) -> Option<Local> {
-        let mut known = self.lock();
-        if let Some(known) = known.iter_mut().find(|known| known.address == address) {
-            known.is_held = true;
-            return Some(known.number);
+        let mut slots = self.lock();
+        if let Some(slot) = slots.iter_mut().find(|slot| slot.address == address) {
+            slot.is_held = true;
+            return Some(slot.number);
         }
-        if known.len() == MOVING.len() {
-            let oldest = known.iter().position(|known| !known.is_held)?;
-            known.remove(oldest);
+        if slots.len() == MOVING.len() {
+            let oldest = slots.iter().position(|slot| !slot.is_held)?;
+            slots.remove(oldest);
         }
         let number = MOVING
             .into_iter()
-            .find(|number| known.iter().all(|known| known.number != *number))?;
-        known.push(Known {
+            .find(|number| slots.iter().all(|slot| slot.number != *number))?;
+        slots.push(Slot {
             number,
             address,
             is_held: true,
@@ -76,48 +76,49 @@ impl Moving {
         Some(number)
     }
 
-    /// Notes that an address is held no more; its number.
+    /// Marks an address as released. Returns its socket number if it was held.
     pub fn remove(&self, address: IpAddr) -> Option<Local> {
-        let mut known = self.lock();
-        let held = known
+        let mut slots = self.lock();
+        let held = slots
             .iter_mut()
-            .find(|known| known.address == address && known.is_held)?;
+            .find(|slot| slot.address == address && slot.is_held)?;
         held.is_held = false;
         Some(held.number)
     }
 }
 
-/// How an address is brought to this node.
+/// How floating IPs are assigned to this host.
 #[derive(Clone, Debug)]
-pub struct Means {
-    /// A program that does it, called with `take` or `release` and the address.
+pub struct FloatingIpMethod {
+    /// External command, called with `take` or `release` and the address.
     pub command: Option<PathBuf>,
-    /// The interface; `None`: the one whose network the address belongs to.
+    /// Interface name. `None` selects the interface whose subnet contains the address.
     pub interface: Option<String>,
 }
 
-impl Means {
-    /// Brings an address here, or keeps it here for another while. `announce`: tells the network.
+impl FloatingIpMethod {
+    /// Assigns an address to this host or renews its lifetime. If `announce` is set, also sends
+    /// gratuitous ARP or runs the command.
     ///
     /// # Errors
-    /// Why it is not here.
+    /// Fails if the command fails, no interface matches, or the kernel refuses the change.
     pub async fn take(&self, address: IpAddr, announce: bool) -> anyhow::Result<()> {
         match &self.command {
-            // Said once: whatever it tells keeps the address until it is released.
+            // An assignment by command does not expire, so it needs no renewal.
             Some(_) if !announce => Ok(()),
             Some(program) => run(program, "take", address).await,
             None if address.is_loopback() => Ok(()),
             #[cfg(target_os = "linux")]
             None => interface::take(address, self.interface.as_deref(), announce),
             #[cfg(not(target_os = "linux"))]
-            None => bail!("set rtc.floating_command: addresses are moved by a command here"),
+            None => bail!("set rtc.floating_command: this platform needs it for floating IPs"),
         }
     }
 
-    /// Lets an address go.
+    /// Removes an address from this host.
     ///
     /// # Errors
-    /// Why it is still here.
+    /// Fails if the command fails, no interface matches, or the kernel refuses the change.
     pub async fn release(&self, address: IpAddr) -> anyhow::Result<()> {
         match &self.command {
             Some(program) => run(program, "release", address).await,
@@ -130,18 +131,18 @@ impl Means {
     }
 }
 
-async fn run(program: &Path, what: &str, address: IpAddr) -> anyhow::Result<()> {
+async fn run(program: &Path, action: &str, address: IpAddr) -> anyhow::Result<()> {
     let running = Command::new(program)
-        .arg(what)
+        .arg(action)
         .arg(address.to_string())
         .kill_on_drop(true)
         .status();
-    let status = tokio::time::timeout(COMMAND_MAX, running)
+    let status = tokio::time::timeout(COMMAND_TIMEOUT, running)
         .await
-        .with_context(|| format!("{} {what} takes too long", program.display()))?
+        .with_context(|| format!("{} {action} timed out", program.display()))?
         .with_context(|| program.display().to_string())?;
     if !status.success() {
-        bail!("{} {what} {address}: {status}", program.display());
+        bail!("{} {action} {address}: {status}", program.display());
     }
     Ok(())
 }
@@ -151,54 +152,54 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_keeps_its_number() {
-        let moving = Moving::default();
+    fn reacquired_floating_ip_keeps_its_socket_number() {
+        let table = FloatingIps::default();
         let address = |last: u8| IpAddr::from([127, 0, 0, last]);
         for number in 1..=3 {
-            assert_eq!(moving.insert(address(number)), Some(number.into()));
+            assert_eq!(table.insert(address(number)), Some(number.into()));
         }
-        assert_eq!(moving.insert(address(1)), Some(1));
-        assert_eq!(moving.remove(address(2)), Some(2));
-        assert_eq!(moving.remove(address(2)), None);
-        assert_eq!(moving.address(2), None, "it is not held");
+        assert_eq!(table.insert(address(1)), Some(1));
+        assert_eq!(table.remove(address(2)), Some(2));
+        assert_eq!(table.remove(address(2)), None);
+        assert_eq!(table.address(2), None, "it is not held");
         assert_eq!(
-            moving.insert(address(4)),
+            table.insert(address(4)),
             Some(4),
-            "what is marked with 2 goes nowhere"
+            "a released number is not reused while others are free"
         );
-        assert_eq!(moving.insert(address(2)), Some(2));
-        assert_eq!(moving.address(2), Some(address(2)));
-        assert_eq!(moving.address(0), None);
-        assert_eq!(moving.remove(address(3)), Some(3));
+        assert_eq!(table.insert(address(2)), Some(2));
+        assert_eq!(table.address(2), Some(address(2)));
+        assert_eq!(table.address(0), None);
+        assert_eq!(table.remove(address(3)), Some(3));
         for number in 5..=*MOVING.end() as u8 {
-            assert_eq!(moving.insert(address(number)), Some(number.into()));
+            assert_eq!(table.insert(address(number)), Some(number.into()));
         }
         let last = IpAddr::from([10, 0, 0, 1]);
-        assert_eq!(moving.insert(last), Some(3), "one that is not held");
-        assert_eq!(moving.insert([10, 0, 0, 2].into()), None);
+        assert_eq!(table.insert(last), Some(3), "one that is not held");
+        assert_eq!(table.insert([10, 0, 0, 2].into()), None);
     }
 
     #[tokio::test]
-    async fn a_command_moves_an_address_where_one_is_set() {
+    async fn command_runs_on_take_and_release_but_not_on_renewal() {
         let folder = tempfile::tempdir().expect("a folder");
         let program = folder.path().join("move");
-        let told = folder.path().join("told");
+        let calls = folder.path().join("told");
         let script = format!(
             "#!/bin/sh\necho \"$@\" >> {}\n[ \"$1\" = take ]\n",
-            told.display()
+            calls.display()
         );
         std::fs::write(&program, script).expect("written");
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         std::fs::set_permissions(&program, mode).expect("set");
-        let means = Means {
+        let method = FloatingIpMethod {
             command: Some(program),
             interface: None,
         };
         let address = IpAddr::from([192, 0, 2, 7]);
-        means.take(address, true).await.expect("taken");
-        means.take(address, false).await.expect("kept");
-        assert!(means.release(address).await.is_err(), "it says so");
-        let told = std::fs::read_to_string(told).expect("read");
-        assert_eq!(told, "take 192.0.2.7\nrelease 192.0.2.7\n");
+        method.take(address, true).await.expect("taken");
+        method.take(address, false).await.expect("kept");
+        assert!(method.release(address).await.is_err(), "the command fails");
+        let calls = std::fs::read_to_string(calls).expect("read");
+        assert_eq!(calls, "take 192.0.2.7\nrelease 192.0.2.7\n");
     }
 }

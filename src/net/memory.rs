@@ -1,9 +1,9 @@
-//! Memory that many clients use together: each takes a share of one budget, and gives it back.
+//! A memory budget shared by many clients. Each client reserves bytes through a [`Share`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bytes for all clients together. Cheap to clone.
+/// A byte limit shared by all clients. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Budget {
     used: Arc<AtomicUsize>,
@@ -11,7 +11,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// A budget of `max` bytes; 0: no limit.
+    /// Creates a budget of `max` bytes. 0 means no limit.
     #[must_use]
     pub fn new(max: usize) -> Self {
         Self {
@@ -20,7 +20,7 @@ impl Budget {
         }
     }
 
-    /// An empty share.
+    /// Creates an empty reservation.
     #[must_use]
     pub fn share(&self) -> Share {
         Share {
@@ -29,20 +29,20 @@ impl Budget {
         }
     }
 
-    /// Bytes in all shares.
+    /// Returns the total number of reserved bytes.
     #[must_use]
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// The most bytes that there may be in all shares.
+    /// Returns the limit, in bytes.
     #[must_use]
     pub fn max(&self) -> usize {
         self.max
     }
 }
 
-/// What one client has of a [`Budget`]; given back when dropped.
+/// One client's reservation in a [`Budget`]. It is released on drop.
 #[derive(Debug)]
 pub struct Share {
     budget: Budget,
@@ -50,7 +50,7 @@ pub struct Share {
 }
 
 impl Share {
-    /// Takes more bytes. `false`, and nothing taken, if the budget has fewer left.
+    /// Reserves more bytes. Returns false and reserves nothing if that would exceed the budget.
     #[must_use]
     pub fn grow(&mut self, bytes: usize) -> bool {
         let max = self.budget.max;
@@ -66,7 +66,7 @@ impl Share {
         grown.is_ok()
     }
 
-    /// Gives everything back.
+    /// Releases all reserved bytes.
     pub fn clear(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         self.budget.used.fetch_sub(bytes, Ordering::Relaxed);
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_never_exceed_the_budget_and_return_to_it() {
+    fn reservations_respect_the_budget_and_are_released_on_drop() {
         let budget = Budget::new(10);
         let (mut one, mut two) = (budget.share(), budget.share());
         assert!(one.grow(6));

@@ -9,12 +9,12 @@ use serde::de::{self, Deserialize, Deserializer};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Network {
     address: IpAddr,
-    /// Leading bits that count.
+    /// Prefix length.
     bits: u32,
 }
 
 impl Network {
-    /// Whether an address is in it.
+    /// Returns whether the network contains `address`. IPv4-mapped addresses count as IPv4.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_contain_their_addresses() {
+    fn cidr_parsing_and_prefix_matching() {
         for (network, address, is_inside) in [
             ("10.0.0.0/8", "10.9.8.7", true),
             ("10.0.0.0/8", "11.0.0.1", false),

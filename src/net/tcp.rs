@@ -1,10 +1,10 @@
-//! The TCP ports: HTTP, metrics, admin and cluster. Strangers can connect to each of them.
+//! TCP listeners with connection limits, for the HTTP, metrics, admin and cluster ports.
 //!
 //! ```text
-//! accept ─► Places (a place for each connection) ─► Stream (ends when nothing moves) ─► hyper, tonic
+//! accept ─► ConnectionLimiter ─► Stream (inactivity timeouts) ─► hyper, tonic
 //! ```
-//! No number of connections ends the node or keeps file handles from its storage and its media: [`Shares`]
-//! divides the handles that the system gives, and [`Port::accept`] never fails.
+//! A connection flood must not exhaust the file descriptors that storage and media need.
+//! [`PortQuotas`] divides the descriptor limit, and [`Port::accept`] never fails.
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,24 +28,26 @@ use crate::udp::canonical;
 pub mod limiter;
 pub mod stream;
 
-use limiter::{Bounds, Places, Refusal};
-use stream::{Activity, Caller, Patience, Stream};
+use limiter::{ConnectionLimiter, ConnectionLimits, Refusal};
+use stream::{Activity, Caller, Stream, StreamConfig};
 
-/// How long accepting pauses after the system refused it, for example without free handles.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-/// How often such refusals are logged.
+/// Backoff after `accept` fails, for example without free file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Minimum interval between log messages about `accept` errors.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Refused clients that get an answer at the same time; further connections close without one.
-const FAREWELLS_MAX: usize = 64;
-/// How long a refused client may take to read its answer.
-const FAREWELL_MAX: Duration = Duration::from_secs(1);
-/// Longest silence on a gRPC connection. Both ends ping far more often.
-const GRPC_SILENCE: Duration = Duration::from_secs(60);
-/// Handles kept for storage, media, calls to other nodes and connections that are closing.
+/// Maximum refused connections that linger for a 503 response. Further ones close immediately.
+const LINGERING_MAX: usize = 64;
+/// Time that a refused client has to read the 503 response.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Idle timeout of a gRPC connection. Both ends send keepalive pings far more often.
+const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// File descriptors reserved for storage, media, outgoing connections and closing connections.
 const RESERVED: usize = 512;
 
-/// Keeps the places of connections whose calls succeed; an outermost layer of gRPC services. A client without the
-/// secret gets only refusals, which carry `grpc-status` in their headers, and its connection can make room.
+/// gRPC middleware that protects a connection from eviction after its first successful call.
+///
+/// Use it as the outermost layer. Unauthenticated calls fail with a `grpc-status` header, so their
+/// connections stay evictable.
 pub async fn admit_callers(request: Request, next: Next) -> Response {
     let caller = Caller::of(request.extensions()).cloned();
     let response = next.run(request).await;
@@ -57,32 +59,37 @@ pub async fn admit_callers(request: Request, next: Next) -> Response {
     response
 }
 
-/// How many connections each port may have, so that all fit into the file handles of the process.
+/// Connection limits per port, chosen to fit the file descriptor limit of the process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Shares {
-    /// The HTTP port, and the shared one if there is one.
+pub struct PortQuotas {
+    /// Limit for all client ports together.
     pub http: usize,
-    /// The port for other nodes.
+    /// Limit for the cluster port.
     pub cluster: usize,
-    /// The port for operators.
+    /// Limit for the admin port.
     pub admin: usize,
-    /// The port for metrics.
+    /// Limit for the metrics port.
     pub metrics: usize,
 }
 
-impl Shares {
-    /// Divides `handles`; HTTP gets at most `wanted` (0: as many as there are).
+impl PortQuotas {
+    /// Divides `descriptors` among the ports. HTTP gets at most `http_max`, or all remaining
+    /// descriptors if that is 0.
     #[must_use]
-    pub fn of(handles: usize, wanted: usize) -> Self {
+    pub fn of(descriptors: usize, http_max: usize) -> Self {
         let (cluster, admin, metrics) = (
-            (handles / 8).min(1024),
-            (handles / 32).min(256),
-            (handles / 32).min(64),
+            (descriptors / 8).min(1024),
+            (descriptors / 32).min(256),
+            (descriptors / 32).min(64),
         );
-        let reserved = RESERVED.min(handles / 4);
-        let free = handles - cluster - admin - metrics - reserved;
+        let reserved = RESERVED.min(descriptors / 4);
+        let free = descriptors - cluster - admin - metrics - reserved;
         Self {
-            http: if wanted == 0 { free } else { free.min(wanted) },
+            http: if http_max == 0 {
+                free
+            } else {
+                free.min(http_max)
+            },
             cluster,
             admin,
             metrics,
@@ -90,9 +97,9 @@ impl Shares {
     }
 }
 
-/// Raises the limit of open files to the most that the system allows this process, and returns it.
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit. Returns the limit in effect.
 #[expect(unsafe_code, reason = "the standard library has no call for it")]
-pub fn raise_handles() -> usize {
+pub fn raise_fd_limit() -> usize {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
         rlim_max: 0,
@@ -137,57 +144,57 @@ pub struct PortMetrics {
     pub accept_errors: IntCounter,
 }
 
-/// What a port speaks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Protocol {
     Http,
     Grpc,
 }
 
-/// A listening port with its bounds.
+/// A TCP listener that enforces connection limits and timeouts.
 pub struct Port {
     listener: TcpListener,
     protocol: Protocol,
-    places: Places,
-    patience: Patience,
+    limiter: ConnectionLimiter,
+    config: StreamConfig,
     memory: Budget,
-    farewells: Arc<Semaphore>,
-    /// When the last refusal of the system was logged.
+    lingering: Arc<Semaphore>,
+    /// When an `accept` error was last logged.
     logged: Option<Instant>,
     metrics: Arc<PortMetrics>,
 }
 
 impl Port {
-    /// A port for HTTP. `places` may be shared by several; `memory` is for requests that arrive.
+    /// Creates an HTTP port. Several ports can share `limiter`. Large request headers are charged
+    /// to `memory`.
     #[must_use]
     pub fn http(
         listener: TcpListener,
         name: &'static str,
-        places: Places,
+        limiter: ConnectionLimiter,
         memory: Budget,
         timeouts: Timeouts,
         metrics: Arc<PortMetrics>,
     ) -> Self {
-        let patience = Patience {
+        let config = StreamConfig {
             port: name,
             first_byte: timeouts.first_byte,
-            silence: None,
-            unread: timeouts.write,
-            acknowledge: true,
+            idle_timeout: None,
+            write_timeout: timeouts.write,
+            quick_ack: true,
         };
         Self {
             listener,
             protocol: Protocol::Http,
-            places,
-            patience,
+            limiter,
+            config,
             memory,
-            farewells: Arc::new(Semaphore::new(FAREWELLS_MAX)),
+            lingering: Arc::new(Semaphore::new(LINGERING_MAX)),
             logged: None,
             metrics,
         }
     }
 
-    /// A port for gRPC that takes `connections` at once.
+    /// Creates a gRPC port that allows `connections` concurrent connections.
     #[must_use]
     pub fn grpc(
         listener: TcpListener,
@@ -196,45 +203,45 @@ impl Port {
         timeouts: Timeouts,
         metrics: Arc<PortMetrics>,
     ) -> Self {
-        let patience = Patience {
+        let config = StreamConfig {
             port: name,
             first_byte: timeouts.first_byte,
-            silence: Some(GRPC_SILENCE),
-            unread: timeouts.write,
-            acknowledge: false,
+            idle_timeout: Some(GRPC_IDLE_TIMEOUT),
+            write_timeout: timeouts.write,
+            quick_ack: false,
         };
         Self {
             listener,
             protocol: Protocol::Grpc,
-            places: Places::new(Bounds {
+            limiter: ConnectionLimiter::new(ConnectionLimits {
                 connections,
-                // One host cannot lock the others out.
+                // A single host must not be able to use all connections.
                 per_address: connections.div_ceil(2),
                 proxies: Vec::new(),
             }),
-            patience,
+            config,
             memory: Budget::new(0),
-            farewells: Arc::new(Semaphore::new(FAREWELLS_MAX)),
+            lingering: Arc::new(Semaphore::new(LINGERING_MAX)),
             logged: None,
             metrics,
         }
     }
 
-    /// Where it listens.
+    /// Returns the local address.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the OS error.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// The next connection. Clients without a place are refused on the way. Cancel safe.
+    /// Returns the next admitted connection, refusing any that exceed the limits. Cancel safe.
     pub async fn accept(&mut self) -> Stream {
         loop {
             let (socket, from) = match self.listener.accept().await {
                 Ok(accepted) => accepted,
-                // The client has already gone.
-                Err(error) if is_of_client(&error) => continue,
+                // The client disconnected before `accept`.
+                Err(error) if is_connection_error(&error) => continue,
                 Err(error) => {
                     self.metrics.accept_errors.inc();
                     if self
@@ -242,25 +249,25 @@ impl Port {
                         .is_none_or(|logged| logged.elapsed() > LOG_INTERVAL)
                     {
                         self.logged = Some(Instant::now());
-                        warn!(port = self.patience.port, %error, "cannot accept connections");
+                        warn!(port = self.config.port, %error, "cannot accept connections");
                     }
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
-            match self.places.enter(from.ip()) {
-                Ok(place) => {
-                    // Signal messages are small and wait for nothing.
+            match self.limiter.acquire(from.ip()) {
+                Ok(permit) => {
+                    // Nagle's algorithm would delay small signalling messages.
                     let _ = socket.set_nodelay(true);
-                    let (patience, memory) = (self.patience, self.memory.share());
+                    let (config, memory) = (self.config, self.memory.share());
                     return Stream::new(
                         socket,
                         Activity::new(
-                            place,
+                            permit,
                             canonical(from),
-                            self.metrics.open.with_label_values(&[self.patience.port]),
+                            self.metrics.open.with_label_values(&[self.config.port]),
                         ),
-                        patience,
+                        config,
                         memory,
                         self.metrics.clone(),
                     );
@@ -270,7 +277,7 @@ impl Port {
         }
     }
 
-    /// Connections as tonic takes them.
+    /// Converts the port into a stream of connections for tonic.
     #[must_use]
     pub fn into_incoming(self) -> BoxStream<'static, io::Result<Stream>> {
         Box::pin(futures_util::stream::unfold(self, async |mut port| {
@@ -281,43 +288,44 @@ impl Port {
 
     fn refuse(&self, mut socket: TcpStream, refusal: Refusal) {
         let reason = refusal.label();
-        debug!(port = self.patience.port, reason, "connection refused");
+        debug!(port = self.config.port, reason, "connection refused");
         self.metrics
             .refused
-            .with_label_values(&[self.patience.port, reason])
+            .with_label_values(&[self.config.port, reason])
             .inc();
-        let farewell = self.farewells.clone().try_acquire_owned();
-        let (Protocol::Http, Ok(permit)) = (self.protocol, farewell) else {
+        let linger = self.lingering.clone().try_acquire_owned();
+        let (Protocol::Http, Ok(permit)) = (self.protocol, linger) else {
             return;
         };
         let text = match refusal {
             Refusal::Full => {
-                "this node has no room for more connections; try again, or another node"
+                "this node has reached its connection limit; retry, or use another node"
             }
             Refusal::Address => "too many connections from this address",
         };
         tokio::spawn(async move {
-            let answer = format!(
+            let response = format!(
                 "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\nretry-after: 1\r\n\
                  connection: close\r\ncontent-length: {}\r\n\r\n{text}",
                 text.len()
             );
-            let telling = async {
-                socket.write_all(answer.as_bytes()).await?;
+            let respond = async {
+                socket.write_all(response.as_bytes()).await?;
                 socket.shutdown().await?;
-                // Closed with its request unread, the socket would reset, and the answer might be lost.
+                // Drain the request. Closing with unread data sends a reset, which can discard the
+                // response.
                 let mut unread = [0; 1024];
                 while socket.read(&mut unread).await? > 0 {}
                 io::Result::Ok(())
             };
-            let _ = tokio::time::timeout(FAREWELL_MAX, telling).await;
+            let _ = tokio::time::timeout(LINGER_TIMEOUT, respond).await;
             drop(permit);
         });
     }
 }
 
 /// Whether the error is about the accepted connection and not about the port (accept(2)).
-fn is_of_client(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionRefused
@@ -332,25 +340,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_fit_into_the_handles() {
-        for handles in [64, 256, 1024, 4096, 20_000, 1 << 20] {
-            let shares = Shares::of(handles, 10_000);
-            let all = shares.http + shares.cluster + shares.admin + shares.metrics;
+    fn port_quotas_fit_the_file_descriptor_limit() {
+        for descriptors in [64, 256, 1024, 4096, 20_000, 1 << 20] {
+            let quotas = PortQuotas::of(descriptors, 10_000);
+            let all = quotas.http + quotas.cluster + quotas.admin + quotas.metrics;
             assert!(
-                all + handles.min(2048) / 8 <= handles,
-                "{handles}: {shares:?}"
+                all + descriptors.min(2048) / 8 <= descriptors,
+                "{descriptors}: {quotas:?}"
             );
             assert!(
-                shares.http >= handles.min(10_000) / 2,
-                "{handles}: {shares:?}"
+                quotas.http >= descriptors.min(10_000) / 2,
+                "{descriptors}: {quotas:?}"
             );
         }
-        assert_eq!(Shares::of(20_000, 7).http, 7);
-        assert!(Shares::of(20_000, 0).http > 10_000);
+        assert_eq!(PortQuotas::of(20_000, 7).http, 7);
+        assert!(PortQuotas::of(20_000, 0).http > 10_000);
     }
 
     #[test]
-    fn handles_are_raised() {
-        assert!(raise_handles() >= 256);
+    fn raised_fd_limit_is_at_least_256() {
+        assert!(raise_fd_limit() >= 256);
     }
 }

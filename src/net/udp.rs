@@ -1,10 +1,8 @@
-//! A shard's UDP socket: waiting, receiving and sending in batches.
+//! A shard's UDP socket, with batched receive and send.
 //!
-//! Owned by one `flotilla_node::shard` thread; other threads wake it through a [`Waker`]. What a datagram
-//! means is the engine's business. On Linux datagrams come in with `recvmmsg` and GRO and go out with
-//! `sendmmsg`, one message per destination that the kernel cuts into datagrams (GSO): measured, a
-//! datagram alone costs 2.4 us and one of four to the same receiver 1.0 us. Elsewhere, or where the
-//! kernel refuses, each datagram is a call of its own.
+//! One shard thread owns the socket, and other threads wake it through a [`Waker`]. Linux uses
+//! `recvmmsg` with GRO and `sendmmsg` with GSO. A single datagram costs 2.4 us to send, against 1.0
+//! us each in a GSO batch of four. Without kernel support, each datagram takes one system call.
 
 #[cfg(target_os = "linux")]
 mod group;
@@ -29,43 +27,45 @@ use flotilla_media::path::{Local, PathKind};
 use flotilla_media::transmit::TransmitQueue;
 use socket2::{Domain, Protocol, Socket as RawSocket, Type};
 
-/// Largest datagram taken one by one; media and its transport stay below the path's 1,500 bytes.
+/// Buffer size for unbatched receives. Media packets stay below the 1,500-byte MTU.
 const DATAGRAM_BYTES_MAX: usize = 2048;
-/// Datagrams per call of [`Socket::receive`]: more delay timers, fewer cost system calls.
+/// Datagrams per call of [`Socket::receive`]. A larger batch delays timers, and a smaller one costs
+/// system calls.
 const BATCH_MAX: usize = 256;
-/// Asked of the kernel for each direction; it may grant less.
+/// Requested `SO_RCVBUF` and `SO_SNDBUF`. The kernel may grant less.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// How long to wait for room in the kernel's buffer before a datagram is dropped. More delays what
-/// comes in, less loses packets of key frames.
-const ROOM_WAIT: Duration = Duration::from_millis(1);
-const CONNECTIONS_LINE: usize = 2;
-const REPORTS_LINE: usize = 3;
-const FIRST_BESIDE_LINE: usize = 4;
+/// Maximum wait for send buffer space before a datagram is dropped. A longer wait delays receiving,
+/// and a shorter one drops keyframe packets.
+const WRITABLE_TIMEOUT: Duration = Duration::from_millis(1);
+const CONNECTIONS_INDEX: usize = 2;
+const REPORTS_INDEX: usize = 3;
+const FIRST_SECONDARY_INDEX: usize = 4;
 
-/// How much the kernel may be asked to do in one call.
+/// The level of batching in socket system calls.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Offload {
-    /// A call for each datagram.
+    /// One system call per datagram.
     Single,
-    /// Many datagrams in a call.
+    /// `sendmmsg` and `recvmmsg`.
     Batches,
-    /// Many messages in a call, each of many datagrams.
+    /// `sendmmsg` with GSO and `recvmmsg` with GRO.
     Segments,
 }
 
-/// The socket and its wake-up line.
+/// A non-blocking UDP socket whose wait other threads can interrupt.
 pub struct Socket {
     socket: UdpSocket,
-    /// Number of its address among the shard's own.
+    /// This socket's number within the shard.
     local: Local,
     wake: UnixStream,
     waker: Waker,
     io: Io,
-    /// What [`Self::wait`] polls: the wake-up line, this socket, the connections, the reports, the sockets beside it.
-    lines: Vec<libc::pollfd>,
+    /// Descriptors that [`Self::wait`] polls, in order: wake-up pipe, this socket, TCP poller,
+    /// report socket, secondary sockets.
+    poll_fds: Vec<libc::pollfd>,
 }
 
-/// How datagrams are moved.
+/// The I/O backend and its buffers.
 enum Io {
     Single {
         buffer: Box<[u8; DATAGRAM_BYTES_MAX]>,
@@ -77,19 +77,20 @@ enum Io {
     },
 }
 
-/// Ends another thread's [`Socket::wait`].
+/// Interrupts another thread's [`Socket::wait`].
 #[derive(Clone)]
 pub struct Waker {
-    line: Arc<UnixStream>,
+    pipe: Arc<UnixStream>,
     pending: Arc<AtomicBool>,
 }
 
-/// What became of a queue.
+/// The result of sending a transmit queue.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Sent {
-    /// Datagrams the kernel took.
+    /// Datagrams that the kernel accepted.
     pub sent: usize,
-    /// Datagrams it refused: full buffer, unreachable destination. They are lost, as on a network.
+    /// Datagrams that were dropped, for example because the buffer was full or the destination
+    /// unreachable.
     pub dropped: usize,
     /// System calls used.
     pub calls: usize,
@@ -99,36 +100,36 @@ impl Waker {
     /// Wakes the waiting thread; cheap when it has been woken already.
     pub fn wake(&self) {
         if !self.pending.swap(true, Ordering::AcqRel) {
-            // A full line means that plenty of wake-ups are waiting in it.
-            let _ = (&*self.line).write(&[0]);
+            // A failed write is harmless, because a full pipe already wakes the thread.
+            let _ = (&*self.pipe).write(&[0]);
         }
     }
 }
 
 impl Socket {
-    /// Binds, with the best that the kernel offers. `[::]` takes IPv4 as well.
+    /// Binds with the best available offload. `[::]` also accepts IPv4.
     ///
     /// # Errors
-    /// The system's, for example `AddrInUse`.
+    /// Returns the OS error, for example `AddrInUse`.
     pub fn bind(address: SocketAddr) -> io::Result<(Self, Waker)> {
         Self::bind_with(address, Offload::Segments)
     }
 
-    /// Lets sockets of single addresses come beside this one, which has the port for all of them. Nobody
-    /// else has it by now.
+    /// Sets `SO_REUSEADDR`, so that secondary sockets can bind specific addresses on this wildcard
+    /// socket's port.
     ///
     /// # Errors
-    /// The system's.
-    pub fn allow_beside(&self) -> io::Result<()> {
+    /// Returns the OS error.
+    pub fn allow_secondary(&self) -> io::Result<()> {
         socket2::SockRef::from(&self.socket).set_reuse_address(true)
     }
 
-    /// Binds an address of a shard beside that of its main socket, which may have the same port for all
-    /// addresses ([`Self::allow_beside`]). Only what is marked with `local` is sent here.
+    /// Binds a secondary socket, which sends only datagrams whose path has the socket number
+    /// `local`. Sharing a wildcard socket's port needs [`Self::allow_secondary`].
     ///
     /// # Errors
-    /// The system's.
-    pub fn bind_beside(address: SocketAddr, local: Local) -> io::Result<Self> {
+    /// Returns the OS error.
+    pub fn bind_secondary(address: SocketAddr, local: Local) -> io::Result<Self> {
         let raw = raw_socket(address)?;
         raw.set_reuse_address(true)?;
         raw.bind(&address.into())?;
@@ -137,11 +138,11 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Opens a second socket at this one's address. From now on it gets routine RTCP receiver
-    /// reports, and tells when they arrived. Another node still cannot bind the port.
+    /// Opens a second socket on the same address, which receives routine RTCP receiver reports with
+    /// arrival timestamps. Another node still cannot bind the port.
     ///
     /// # Errors
-    /// The system's, where it cannot steer datagrams. This socket then gets all of them, as before.
+    /// Fails if the OS cannot steer datagrams. This socket then continues to receive all of them.
     pub fn divert_reports(&self) -> io::Result<Self> {
         #[cfg(not(target_os = "linux"))]
         return Err(io::ErrorKind::Unsupported.into());
@@ -150,7 +151,8 @@ impl Socket {
             let address = self.local_address()?;
             let raw = raw_socket(address)?;
             steering::divert_reports(&self.socket, &raw)?;
-            // With GRO, because the kernel may ask either socket whether to join a sender's datagrams.
+            // Enable GRO here too, because the kernel may use either socket's setting to coalesce
+            // datagrams.
             let (mut reports, _) = Self::open(raw, address, Offload::Segments)?;
             receive::enable_timestamps(&reports.socket)?;
             reports.local = self.local;
@@ -158,31 +160,35 @@ impl Socket {
         }
     }
 
-    /// As [`Self::bind`], using no more than `most`.
+    /// Like [`Self::bind`], with the offload limited to `offload_max`.
     ///
     /// # Errors
-    /// The system's.
-    pub fn bind_with(address: SocketAddr, most: Offload) -> io::Result<(Self, Waker)> {
+    /// Returns the OS error.
+    pub fn bind_with(address: SocketAddr, offload_max: Offload) -> io::Result<(Self, Waker)> {
         let raw = raw_socket(address)?;
         raw.bind(&address.into())?;
-        Self::open(raw, address, most)
+        Self::open(raw, address, offload_max)
     }
 
-    fn open(raw: RawSocket, address: SocketAddr, most: Offload) -> io::Result<(Self, Waker)> {
+    fn open(
+        raw: RawSocket,
+        address: SocketAddr,
+        offload_max: Offload,
+    ) -> io::Result<(Self, Waker)> {
         let socket: UdpSocket = raw.into();
 
-        let (line, wake) = UnixStream::pair()?;
-        line.set_nonblocking(true)?;
+        let (pipe, wake) = UnixStream::pair()?;
+        pipe.set_nonblocking(true)?;
         wake.set_nonblocking(true)?;
         let waker = Waker {
-            line: Arc::new(line),
+            pipe: Arc::new(pipe),
             pending: Arc::new(AtomicBool::new(false)),
         };
         let socket = Self {
-            lines: [wake.as_raw_fd(), socket.as_raw_fd(), -1, -1]
+            poll_fds: [wake.as_raw_fd(), socket.as_raw_fd(), -1, -1]
                 .map(readable)
                 .into(),
-            io: Io::new(&socket, address, most),
+            io: Io::new(&socket, address, offload_max),
             socket,
             local: 0,
             wake,
@@ -191,7 +197,7 @@ impl Socket {
         Ok((socket, waker))
     }
 
-    /// What is in use; the kernel may have refused more.
+    /// Returns the offload in use, which may be lower than requested.
     #[must_use]
     pub fn offload(&self) -> Offload {
         match &self.io {
@@ -201,74 +207,77 @@ impl Socket {
         }
     }
 
-    /// Number of its address among the shard's own; 0: the main socket.
+    /// Returns this socket's number within the shard. The main socket is 0.
     #[must_use]
     pub const fn local(&self) -> Local {
         self.local
     }
 
-    /// Where it is bound.
+    /// Returns the local address.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the OS error.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
 
-    /// Sleeps until a datagram is there or at a socket beside it, somebody woke it, or the time is over
-    /// (`None`: forever).
+    /// Blocks until this or a secondary socket is readable, a [`Waker`] fires, or the timeout
+    /// expires. `None` waits forever.
     ///
     /// # Errors
-    /// The system's; an interruption is not one.
-    pub fn wait(&mut self, beside: &[Self], timeout: Option<Duration>) -> io::Result<()> {
-        // Datagrams that were received and not handed over do not show on the socket.
-        let has_more = self.has_more() || beside.iter().any(Self::has_more);
+    /// Returns any OS error except `EINTR`.
+    pub fn wait(&mut self, secondary: &[Self], timeout: Option<Duration>) -> io::Result<()> {
+        // `poll` does not see datagrams that are already buffered in user space.
+        let has_more = self.has_more() || secondary.iter().any(Self::has_more);
         let timeout = if has_more {
             Some(Duration::ZERO)
         } else {
             timeout
         };
-        self.lines.truncate(FIRST_BESIDE_LINE);
-        self.lines
-            .extend(beside.iter().map(|one| readable(one.socket.as_raw_fd())));
-        wait_for(&mut self.lines, timeout)?;
-        if self.lines[0].revents != 0 {
+        self.poll_fds.truncate(FIRST_SECONDARY_INDEX);
+        self.poll_fds
+            .extend(secondary.iter().map(|one| readable(one.socket.as_raw_fd())));
+        wait_for(&mut self.poll_fds, timeout)?;
+        if self.poll_fds[0].revents != 0 {
             let mut drained = [0; 64];
             while matches!(self.wake.read(&mut drained), Ok(count) if count == drained.len()) {}
-            // Lowered after the line is empty, or a wake-up in between would be read here and leave
-            // the flag up for good. Whoever found it up before has queued what the caller takes next.
+            // Clear the flag only after draining the pipe. Otherwise a concurrent wake-up could be
+            // drained and leave the flag set forever. A waker that saw the flag set has already
+            // queued its work.
             self.waker.pending.swap(false, Ordering::AcqRel);
         }
         Ok(())
     }
 
-    /// Lets the poll of the shard's connections end [`Self::wait`] too; `None`: there are no connections.
+    /// Makes [`Self::wait`] also return when the TCP connection poller is ready. `None` stops
+    /// watching it.
     pub fn watch_connections(&mut self, poll: Option<RawFd>) {
-        self.lines[CONNECTIONS_LINE].fd = poll.unwrap_or(-1);
+        self.poll_fds[CONNECTIONS_INDEX].fd = poll.unwrap_or(-1);
     }
 
-    /// Lets the socket of [`Self::divert_reports`] end [`Self::wait`] too; `None`: reports end no wait.
+    /// Makes [`Self::wait`] also return when the report socket is readable. `None` stops watching
+    /// it.
     pub fn watch_reports(&mut self, reports: Option<&Self>) {
-        self.lines[REPORTS_LINE].fd = reports.map_or(-1, |reports| reports.socket.as_raw_fd());
+        self.poll_fds[REPORTS_INDEX].fd = reports.map_or(-1, |reports| reports.socket.as_raw_fd());
     }
 
-    /// Whether the last wait saw a report.
+    /// Returns whether the report socket was readable in the last wait.
     #[must_use]
     pub fn saw_reports(&self) -> bool {
-        self.lines[REPORTS_LINE].revents != 0
+        self.poll_fds[REPORTS_INDEX].revents != 0
     }
 
-    /// Whether the last wait saw an event of a connection.
+    /// Returns whether the TCP connection poller was ready in the last wait.
     #[must_use]
     pub fn saw_connections(&self) -> bool {
-        self.lines[CONNECTIONS_LINE].revents != 0
+        self.poll_fds[CONNECTIONS_INDEX].revents != 0
     }
 
-    /// Whether the last wait saw a datagram at this one of the sockets beside it.
+    /// Returns whether `secondary[at]` was readable in the last wait or has buffered datagrams.
     #[must_use]
-    pub fn saw_datagram(&self, beside: &[Self], at: usize) -> bool {
-        let line = self.lines.get(FIRST_BESIDE_LINE + at);
-        line.is_some_and(|line| line.revents != 0) || beside[at].has_more()
+    pub fn saw_datagram(&self, secondary: &[Self], at: usize) -> bool {
+        let fd = self.poll_fds.get(FIRST_SECONDARY_INDEX + at);
+        fd.is_some_and(|fd| fd.revents != 0) || secondary[at].has_more()
     }
 
     fn has_more(&self) -> bool {
@@ -284,11 +293,11 @@ impl Socket {
         self.waker.wake();
     }
 
-    /// Hands over the datagrams that are there, up to a batch or until `handle` says that it has
-    /// enough (`false`); returns how many. IPv4 addresses are given as such on any socket.
+    /// Passes up to one batch of datagrams to `handle`, and stops early if it returns false.
+    /// Returns the count. IPv4-mapped source addresses are converted to IPv4.
     ///
     /// # Errors
-    /// The system's. Errors of earlier sends that the kernel reports here are skipped.
+    /// Returns OS errors, except ICMP errors from earlier sends.
     pub fn receive(
         &mut self,
         mut handle: impl FnMut(SocketAddr, &mut [u8]) -> bool,
@@ -296,10 +305,10 @@ impl Socket {
         self.receive_timed(|from, _, bytes| handle(from, bytes))
     }
 
-    /// As [`Self::receive`], with the time of arrival where the socket tells it.
+    /// Like [`Self::receive`], with the kernel's arrival timestamp if the socket provides one.
     ///
     /// # Errors
-    /// The system's. Errors of earlier sends that the kernel reports here are skipped.
+    /// Returns OS errors, except ICMP errors from earlier sends.
     pub fn receive_timed(
         &mut self,
         mut handle: impl FnMut(SocketAddr, Option<SystemTime>, &mut [u8]) -> bool,
@@ -314,15 +323,15 @@ impl Socket {
         }
     }
 
-    /// Sends everything in the queue that goes by this address; the caller clears it. Order is kept per
-    /// destination.
+    /// Sends the queued datagrams that belong to this socket, in order per destination. The caller
+    /// clears the queue.
     pub fn send(&mut self, queue: &TransmitQueue) -> Sent {
         self.send_while(queue, &|| true)
     }
 
-    /// As [`Self::send`], as long as `may` allows: asked right before each call into the kernel, since the
-    /// process may have been stopped anywhere before. What it forbids counts as dropped.
-    pub fn send_while(&mut self, queue: &TransmitQueue, may: &dyn Fn() -> bool) -> Sent {
+    /// Like [`Self::send`], but drops the remaining datagrams once `may_send` returns false. The
+    /// check runs right before each batch, because the process can be paused at any point.
+    pub fn send_while(&mut self, queue: &TransmitQueue, may_send: &dyn Fn() -> bool) -> Sent {
         let own = PathKind::Udp(self.local);
         if !queue
             .datagrams()
@@ -333,26 +342,26 @@ impl Socket {
         }
         #[cfg(target_os = "linux")]
         if let Io::Batched { sender, .. } = &mut self.io {
-            return sender.send(&self.socket, self.local, queue, may);
+            return sender.send(&self.socket, self.local, queue, may_send);
         }
-        send_single(&self.socket, self.local, queue, may)
+        send_single(&self.socket, self.local, queue, may_send)
     }
 }
 
 impl Io {
     #[cfg(target_os = "linux")]
-    fn new(socket: &UdpSocket, address: SocketAddr, most: Offload) -> Self {
-        if most == Offload::Single {
+    fn new(socket: &UdpSocket, address: SocketAddr, offload_max: Offload) -> Self {
+        if offload_max == Offload::Single {
             return Self::single();
         }
-        let segments = most == Offload::Segments;
+        let segments = offload_max == Offload::Segments;
         Self::Batched {
             receiver: Box::new(receive::Receiver::new(
                 segments && receive::enable_gro(socket),
             )),
             sender: Box::new(send::Sender::new(
                 address.is_ipv6(),
-                segments && send::knows_gso(socket),
+                segments && send::supports_gso(socket),
             )),
         }
     }
@@ -384,7 +393,7 @@ fn receive_single(
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            Err(error) if is_of_a_send(&error) => {}
+            Err(error) if is_transient(&error) => {}
             Err(error) => return Err(error),
         }
     }
@@ -399,7 +408,7 @@ const fn readable(fd: RawFd) -> libc::pollfd {
     }
 }
 
-/// A non-blocking socket with the options of a shard's, not bound yet.
+/// Creates an unbound, non-blocking socket with the options for media traffic.
 pub fn raw_socket(address: SocketAddr) -> io::Result<RawSocket> {
     let raw = RawSocket::new(
         Domain::for_address(address),
@@ -427,7 +436,7 @@ fn set_option<T>(
     value: &T,
 ) -> io::Result<()> {
     let (pointer, len) = (std::ptr::from_ref(value), size_of::<T>() as libc::socklen_t);
-    // SAFETY: `value` is live and the length is its own. The kernel only reads, and checks what it reads.
+    // SAFETY: the pointer and length describe `value`, which the kernel only reads.
     match unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, pointer.cast(), len) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -438,7 +447,7 @@ fn send_single(
     socket: &UdpSocket,
     local: Local,
     queue: &TransmitQueue,
-    may: &dyn Fn() -> bool,
+    may_send: &dyn Fn() -> bool,
 ) -> Sent {
     let mut report = Sent::default();
     let is_ipv6 = socket.local_addr().is_ok_and(|address| address.is_ipv6());
@@ -448,7 +457,7 @@ fn send_single(
         let to = if is_ipv6 { mapped(to) } else { to };
         let mut waited = false;
         loop {
-            if !may() {
+            if !may_send() {
                 report.dropped += 1;
                 break;
             }
@@ -457,7 +466,7 @@ fn send_single(
                 Ok(_) => report.sent += 1,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && !waited => {
                     waited = true;
-                    wait_for_room(socket);
+                    wait_writable(socket);
                     continue;
                 }
                 Err(_) => report.dropped += 1,
@@ -468,8 +477,8 @@ fn send_single(
     report
 }
 
-/// Whether the kernel reports an earlier datagram that did not arrive, or was interrupted.
-fn is_of_a_send(error: &io::Error) -> bool {
+/// Returns whether a receive error is `EINTR` or an ICMP error from an earlier send.
+fn is_transient(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionRefused
@@ -480,7 +489,7 @@ fn is_of_a_send(error: &io::Error) -> bool {
     )
 }
 
-/// An IPv4 address as such, also where an IPv6 socket shows it mapped.
+/// Converts an IPv4-mapped IPv6 address to IPv4.
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(v6) if v6.ip().to_ipv4_mapped().is_some() => {
@@ -490,7 +499,7 @@ pub fn canonical(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// An address as an IPv6 socket needs it.
+/// Converts an IPv4 address to its IPv4-mapped form, for an IPv6 socket.
 fn mapped(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V4(v4) => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
@@ -498,22 +507,22 @@ fn mapped(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Waits a moment for room in the send buffer.
-fn wait_for_room(socket: &UdpSocket) {
-    let mut line = [libc::pollfd {
+/// Waits briefly for space in the send buffer.
+fn wait_writable(socket: &UdpSocket) {
+    let mut fds = [libc::pollfd {
         fd: socket.as_raw_fd(),
         events: libc::POLLOUT,
         revents: 0,
     }];
-    // Without room the send is tried again and fails, which is the answer.
-    let _ = wait_for(&mut line, Some(ROOM_WAIT));
+    // Errors are ignored, because the retried send reports them.
+    let _ = wait_for(&mut fds, Some(WRITABLE_TIMEOUT));
 }
 
 #[expect(
     unsafe_code,
     reason = "ppoll waits with the resolution that pacing needs"
 )]
-fn wait_for(lines: &mut [libc::pollfd], timeout: Option<Duration>) -> io::Result<()> {
+fn wait_for(poll_fds: &mut [libc::pollfd], timeout: Option<Duration>) -> io::Result<()> {
     let timeout = timeout.map(|timeout| libc::timespec {
         tv_sec: timeout.as_secs() as libc::time_t,
         tv_nsec: timeout.subsec_nanos() as libc::c_long,
@@ -521,11 +530,11 @@ fn wait_for(lines: &mut [libc::pollfd], timeout: Option<Duration>) -> io::Result
     let pointer = timeout
         .as_ref()
         .map_or(std::ptr::null(), std::ptr::from_ref);
-    // SAFETY: `lines` and `timeout` outlive the call, and the length is that of `lines`.
+    // SAFETY: `poll_fds` and `timeout` outlive the call, and the length is that of `poll_fds`.
     let result = unsafe {
         libc::ppoll(
-            lines.as_mut_ptr(),
-            lines.len() as libc::nfds_t,
+            poll_fds.as_mut_ptr(),
+            poll_fds.len() as libc::nfds_t,
             pointer,
             std::ptr::null(),
         )

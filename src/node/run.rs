@@ -53,7 +53,7 @@ const SEEDS_MAX: Duration = Duration::from_secs(60);
 const SEEDS_RETRY: Duration = Duration::from_millis(500);
 /// Whether the node may found a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Founding {
+pub enum BootstrapMode {
     /// Found one if the data folder is new (`dev`, `cluster init`).
     IfNew,
     /// Never: belong to one, or join one at the seeds (`start`).
@@ -96,7 +96,7 @@ impl Node {
     ///
     /// # Errors
     /// What is wrong and what to do about it.
-    pub async fn start(config: Arc<Config>, founding: Founding) -> anyhow::Result<Self> {
+    pub async fn start(config: Arc<Config>, bootstrap: BootstrapMode) -> anyhow::Result<Self> {
         let id = NodeId(config.node_id);
         let boot = BootId(rand::random_range(1..=u64::MAX));
         let metrics = Metrics::new(id)?;
@@ -114,7 +114,7 @@ impl Node {
             addresses,
             metrics,
         };
-        let (member, arriving) = Member::join(&start, founding, cluster_port, &mut tasks).await?;
+        let (member, arriving) = Member::join(&start, bootstrap, cluster_port, &mut tasks).await?;
         clients.spawn(&mut tasks, receive(member.hub.clone(), arriving));
         let media = Media::start(&start, &member, ports.media, ports.beside)?;
         let region = Region::start(&start, &member, media, &mut tasks).await?;
@@ -337,11 +337,11 @@ fn offline_address(config: &Config) -> anyhow::Result<String> {
 ///
 /// # Errors
 /// Why it could not start or did not go on.
-pub async fn run(config: Config, founding: Founding) -> anyhow::Result<()> {
+pub async fn run(config: Config, bootstrap: BootstrapMode) -> anyhow::Result<()> {
     let config = Arc::new(config);
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let mut node = tokio::select! {
-        node = Node::start(config, founding) => node?,
+        node = Node::start(config, bootstrap) => node?,
         _ = terminate.recv() => return Ok(()),
         _ = tokio::signal::ctrl_c() => return Ok(()),
     };

@@ -26,7 +26,7 @@ use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::Event;
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
-use flotilla_net::floating_ip::Moving;
+use flotilla_net::floating_ip::FloatingIps;
 use flotilla_raft::{Change, Group, ProposeError, ReadError};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
@@ -85,7 +85,7 @@ pub struct Sessions {
     /// Keys for what sessions leave to each other.
     pub vault: Vault,
     /// Addresses of this node that move.
-    pub moving: Moving,
+    pub moving: FloatingIps,
     /// The record of takeovers.
     pub takeovers: Takeovers,
     /// Counters.
@@ -116,7 +116,7 @@ impl Sessions {
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            moving: Moving::default(),
+            moving: FloatingIps::default(),
             remote: Remote {
                 group: group.clone(),
                 mesh: hub.mesh().clone(),

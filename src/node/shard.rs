@@ -246,7 +246,7 @@ impl Shards {
             let thread = std::thread::Builder::new()
                 .name(format!("shard-{index}"))
                 .spawn(move || {
-                    priority::put_first();
+                    priority::raise_priority();
                     shard.run();
                 })?;
             shards.threads.push(thread);

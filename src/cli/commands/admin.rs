@@ -1,7 +1,6 @@
-//! `flotilla admin`: asks a node's admin port and shows the answer as tables or JSON.
+//! `flotilla admin`: calls a node's admin service and prints the response as tables or JSON.
 //!
-//! `client` calls the service, `table` and `json` render, `follow` keeps a watch stream
-//! alive. The JSON is stable: fields are only ever added.
+//! The JSON is stable: fields are only ever added.
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -18,10 +17,10 @@ mod table;
 mod tests;
 mod watch;
 
-/// Asks or tells a cluster through one of its nodes.
+/// Inspect or change a cluster through a node's admin port.
 #[derive(Args, Clone)]
 pub(crate) struct AdminArgs {
-    /// Admin port of a node: `host:port`, with `https://` in front if it has TLS.
+    /// Admin address of a node: `host:port`, or `https://host:port` for TLS.
     #[arg(
         long,
         global = true,
@@ -41,69 +40,69 @@ pub(crate) struct AdminArgs {
     /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// How fresh reads must be.
+    /// Read consistency.
     #[arg(long, global = true, value_enum, default_value_t = Consistency::Linearizable)]
     consistency: Consistency,
-    /// PEM file of the authority that signed the node's certificate.
+    /// PEM file of the CA that signed the node's certificate.
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// PEM file with a certificate to show to the node.
+    /// PEM client certificate for mutual TLS.
     #[arg(long, global = true, value_name = "FILE", requires = "key_file")]
     cert_file: Option<PathBuf>,
-    /// PEM file with that certificate's key.
+    /// PEM private key of the client certificate.
     #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
     key_file: Option<PathBuf>,
-    /// Name in the node's certificate, if not the host asked.
+    /// Expected name in the node's certificate. Defaults to the host of --address.
     #[arg(long, global = true, value_name = "NAME")]
     domain: Option<String>,
     #[command(subcommand)]
     command: AdminCommand,
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Consistency {
-    /// Shows everything acknowledged before; needs a majority of the voters.
+    /// Include all acknowledged writes. Needs a quorum.
     Linearizable,
-    /// What the asked node has applied; works without a majority.
+    /// Read the queried node's local state. Works without a quorum.
     Stale,
 }
 
 #[derive(Subcommand, Clone)]
 enum AdminCommand {
-    /// Who leads and votes, terms, log positions and lag.
+    /// Show the leader, voters, term, log positions and replication lag.
     Status,
-    /// All nodes and what they serve.
+    /// List nodes with their state and load.
     Nodes,
-    /// All regions with their status, lag and round trips.
+    /// List regions with their status, lag and RTT.
     Regions,
-    /// All rooms.
+    /// List rooms.
     Rooms,
-    /// One room with its participants, tracks and routes.
+    /// Show a room with its participants, tracks and routes.
     Room {
-        /// Its name.
+        /// Room name.
         name: String,
     },
-    /// Participants of a room.
+    /// List the participants of a room.
     Participants {
-        /// Room.
+        /// Room name.
         room: String,
     },
-    /// Tracks of a room.
+    /// List the tracks of a room.
     Tracks {
-        /// Room.
+        /// Room name.
         room: String,
     },
-    /// Which node relays which track to which.
+    /// List the tracks that are relayed between nodes.
     Routes {
-        /// Only this room's.
+        /// Show only the routes of this room.
         room: Option<String>,
     },
-    /// Participants that got a new home, as the asked node knows them.
+    /// List the participant takeovers that the queried node has recorded.
     Takeovers,
-    /// Hash of the replicated state, to compare between nodes.
+    /// Print a hash of the replicated state, for comparison between nodes.
     Hash {
-        /// State after this log entry instead of the newest.
+        /// Hash the state at this log index instead of the latest state.
         #[arg(
             long,
             value_name = "LOG INDEX",
@@ -112,93 +111,92 @@ enum AdminCommand {
         )]
         at: u64,
     },
-    /// The state, then every change as it happens; broken connections resume.
+    /// Print the state, then stream every change. Reconnects automatically.
     Watch {
-        /// Only this room's changes.
+        /// Show only the changes of this room.
         room: Option<String>,
-        /// Continue after this revision instead of beginning with the state.
+        /// Resume after this revision and skip the initial state.
         #[arg(long, value_name = "REVISION")]
         after: Option<u64>,
     },
-    /// Has the asked node build a snapshot.
+    /// Build a Raft snapshot on the queried node.
     Snapshot {
-        /// Forgets the log before it as well, which takes space. Nodes that lack entries of it
-        /// catch up by the snapshot.
+        /// Also purge the log up to the snapshot. Lagging nodes then catch up from the snapshot.
         #[arg(long)]
         purge_log: bool,
     },
-    /// Makes another voter the leader.
+    /// Transfer leadership to another voter.
     TransferLeader {
-        /// Its number.
+        /// Node ID.
         node: u64,
     },
-    /// Adds a node whose data folder was prepared by hand; `flotilla cluster join` is the usual way.
+    /// Add a node with a manually prepared data folder. Prefer `flotilla cluster join`.
     AddNode {
-        /// Its number.
+        /// Node ID.
         node: u64,
-        /// Its cluster port.
+        /// Address of the node's cluster port.
         #[arg(value_name = "HOST:PORT")]
         cluster_address: String,
-        /// From the file `incarnation` in its data folder.
+        /// Content of the file `incarnation` in the node's data folder.
         incarnation: u64,
     },
-    /// Has a node take nobody new and move its participants to other nodes.
+    /// Drain a node: refuse joins and move its participants.
     DrainNode {
-        /// Its number.
+        /// Node ID.
         node: u64,
     },
-    /// Has a draining node take participants again.
+    /// Return a draining node to service.
     ResumeNode {
-        /// Its number.
+        /// Node ID.
         node: u64,
     },
-    /// Removes a node for good; its participants move to other nodes.
+    /// Remove a node permanently and move its participants.
     RemoveNode {
-        /// Its number.
+        /// Node ID.
         node: u64,
     },
-    /// Takes a region out of service.
+    /// Take a region out of service.
     FailRegion {
-        /// Its name.
+        /// Region name.
         region: String,
     },
-    /// Has a failed region take participants again.
+    /// Return a failed region to service.
     ReturnRegion {
-        /// Its name.
+        /// Region name.
         region: String,
     },
-    /// Removes a failed or lost region for good.
+    /// Remove a failed or lost region permanently.
     RemoveRegion {
-        /// Its name.
+        /// Region name.
         region: String,
     },
-    /// Closes a room; its participants leave.
+    /// Close a room and disconnect its participants.
     CloseRoom {
-        /// Room.
+        /// Room name.
         room: String,
     },
-    /// Removes a participant from a room.
+    /// Remove a participant from a room.
     RemoveParticipant {
-        /// Room.
+        /// Room name.
         room: String,
-        /// Participant.
+        /// Participant identity.
         identity: String,
-        /// Also refuse the tokens it has by now.
+        /// Also revoke the participant's existing tokens.
         #[arg(long)]
         revoke_tokens: bool,
     },
 }
 
-/// Does what the arguments say.
+/// Runs an admin subcommand.
 ///
 /// # Errors
-/// The node cannot be reached, or what it answered.
+/// Fails if the node is unreachable or returns an error.
 pub(crate) async fn run(args: AdminArgs) -> anyhow::Result<()> {
     let mut client = client(&args)?;
     if let AdminCommand::Watch { room, after } = args.command {
         return watch::run(&mut client, room.unwrap_or_default(), after, args.json).await;
     }
-    let (json, table) = answer(&mut client, args.command).await?;
+    let (json, table) = execute(&mut client, args.command).await?;
     if args.json {
         emit(&format!("{json:#}\n"))
     } else {
@@ -206,7 +204,7 @@ pub(crate) async fn run(args: AdminArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Whom the arguments name.
+/// Creates a client for the node at `--address`.
 fn client(args: &AdminArgs) -> anyhow::Result<Client> {
     let tls = TlsFiles {
         authority: args.ca_file.clone(),
@@ -221,8 +219,8 @@ fn client(args: &AdminArgs) -> anyhow::Result<Client> {
     Client::new(&args.address, args.token.as_deref(), &tls, consistency)
 }
 
-/// The answer in both forms.
-async fn answer(
+/// Executes a command and returns its output as JSON and as text.
+async fn execute(
     client: &mut Client,
     command: AdminCommand,
 ) -> anyhow::Result<(serde_json::Value, String)> {
@@ -272,12 +270,12 @@ async fn answer(
 }
 
 async fn room(client: &mut Client, name: &str) -> anyhow::Result<(serde_json::Value, String)> {
-    let answer = client.room(name).await?;
-    let room = answer.room.unwrap_or_default();
+    let response = client.room(name).await?;
+    let room = response.room.unwrap_or_default();
     let participants = client.participants(name).await?;
     let tracks = client.tracks(name).await?;
     let whole = table::room(&room, &participants.entries, &tracks.entries);
-    let json = json::whole_room(&room, &participants, &tracks, answer.position);
+    let json = json::whole_room(&room, &participants, &tracks, response.position);
     Ok((json, whole))
 }
 
@@ -314,12 +312,12 @@ async fn change(
         }
         AdminCommand::DrainNode { node } => {
             let drained = client.drain_node(node).await?;
-            let text = format!("Node {node} takes nobody new; its participants move.\n");
+            let text = format!("Node {node} is draining; its participants move to other nodes.\n");
             (json::done(drained.position, None), text)
         }
         AdminCommand::ResumeNode { node } => {
             let resumed = client.resume_node(node).await?;
-            let text = format!("Node {node} takes participants again.\n");
+            let text = format!("Node {node} accepts participants again.\n");
             (json::done(resumed.position, None), text)
         }
         AdminCommand::RemoveNode { node } => {
@@ -367,7 +365,7 @@ async fn change(
         | AdminCommand::Routes { .. }
         | AdminCommand::Takeovers
         | AdminCommand::Hash { .. }
-        | AdminCommand::Watch { .. } => unreachable!("reads are answered elsewhere"),
+        | AdminCommand::Watch { .. } => unreachable!("the caller handles read commands"),
     })
 }
 
@@ -381,7 +379,7 @@ async fn set_status(
     Ok((json::done(set.position, None), text))
 }
 
-/// Writes to standard output. A reader that went away, as `head` does, ends the command quietly.
+/// Writes to stdout. Exits quietly on a broken pipe, for example after `| head`.
 fn emit(text: &str) -> anyhow::Result<()> {
     let mut output = io::stdout().lock();
     match output

@@ -1,4 +1,4 @@
-//! `flotilla cluster`: founding, joining, and what an operator asks of a running cluster.
+//! `flotilla cluster`: bootstrap, join, status and node removal.
 
 use anyhow::bail;
 use clap::{Args, Parser, Subcommand};
@@ -10,14 +10,14 @@ use super::{ConfigArgs, print, runtime};
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Founds a cluster in this node's data folder; then `flotilla start` runs it.
+    /// Bootstrap a cluster in this node's data folder. Then run `flotilla start`.
     Init(ConfigArgs),
-    /// Makes this node fit to join the cluster of another node; then `flotilla start` joins. The first
-    /// node of a new region founds that region.
+    /// Enroll this node in an existing cluster. Then run `flotilla start`. The first node of a new
+    /// region bootstraps that region.
     Join(JoinArgs),
-    /// Shows who leads and who votes, asked of the node that the configuration describes.
+    /// Show the leader and voters, as seen by the configured node.
     Status(StatusArgs),
-    /// Removes a node for good: its vote, and its participants.
+    /// Remove a node permanently from the Raft group and move its participants.
     Remove(RemoveArgs),
 }
 
@@ -25,7 +25,7 @@ pub(super) enum ClusterCommand {
 pub(super) struct JoinArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Cluster address of a node that runs; may be repeated. Without it: `cluster.seeds`.
+    /// Cluster address of a running node; may be repeated. Defaults to `cluster.seeds`.
     #[arg(long, value_name = "HOST:PORT")]
     peer: Vec<String>,
 }
@@ -43,18 +43,18 @@ pub(super) struct StatusArgs {
 pub(super) struct RemoveArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Number of the node to remove.
+    /// ID of the node to remove.
     node: u64,
 }
 
-/// `flotilla admin` with the address and token of a configuration.
+/// Parser for the `flotilla admin` arguments that `administer` builds.
 #[derive(Parser)]
 struct Admin {
     #[command(flatten)]
     args: AdminArgs,
 }
 
-/// Has `flotilla admin` do what `words` say, at the node that the configuration describes.
+/// Runs `flotilla admin` with the arguments `words` against the configured node.
 pub(super) fn administer(config: &Config, words: &[&str]) -> anyhow::Result<()> {
     let scheme = if config.admin_tls.is_some() {
         "https://"
@@ -100,7 +100,7 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
             telemetry::start_logging("warn", false)?;
             let id = runtime()?.block_on(flotilla_node::run::found(&config))?;
             print(&format!(
-                "Cluster `{}` ({id}) is founded in {}.\nStart this node with `flotilla start`, then let the others join it.\n",
+                "Cluster `{}` ({id}) is bootstrapped in {}.\nStart this node with `flotilla start`, then let the others join it.\n",
                 config.cluster.name,
                 config.data_dir.display(),
             ));
@@ -115,12 +115,13 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
                 args.peer
             };
             if seeds.is_empty() {
-                bail!("whom to join? Give --peer HOST:PORT or set cluster.seeds");
+                bail!("no peer to join: pass --peer HOST:PORT or set cluster.seeds");
             }
-            let (id, founded) = runtime()?.block_on(flotilla_node::run::enlist(&config, seeds))?;
-            if founded {
+            let (id, bootstrapped) =
+                runtime()?.block_on(flotilla_node::run::enlist(&config, seeds))?;
+            if bootstrapped {
                 print(&format!(
-                    "Region `{}` is new: this node has founded it.\n",
+                    "Region `{}` is new: this node has bootstrapped it.\n",
                     config.region
                 ));
             }

@@ -1,4 +1,4 @@
-//! `flotilla dev`: one node that founds its own cluster, with LiveKit's well-known development key.
+//! `flotilla dev`: a single-node cluster with LiveKit's well-known development key.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use clap::Args;
 use super::{ConfigArgs, print, setting};
 use crate::demo::{is_tcp_free, is_udp_free};
 pub(crate) use flotilla_config::access::{DEV_KEY, DEV_SECRET};
-use flotilla_node::run::Founding;
+use flotilla_node::run::BootstrapMode;
 use flotilla_node::telemetry;
 
 #[derive(Args)]
@@ -55,18 +55,18 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         config.admin_bind,
         port = config.port,
     ));
-    let ended = super::serve(config, Founding::IfNew);
+    let ended = super::serve(config, BootstrapMode::IfNew);
     drop(temporary);
     ended
 }
 
-/// A loopback address for a port that clients of this node need not know.
+/// Returns a loopback address with the preferred TCP port, or with any free port.
 fn loopback_at(preferred: u16) -> anyhow::Result<String> {
     let port = or_free(preferred, is_tcp_free, free_tcp)?;
     Ok(format!("127.0.0.1:{port}"))
 }
 
-/// The usual port, or another one while a second development node has it.
+/// Returns `preferred` if that port is free, otherwise any free port.
 fn or_free(
     preferred: u16,
     is_free: fn(u16) -> bool,
@@ -88,7 +88,7 @@ fn free_udp() -> std::io::Result<u16> {
     Ok(socket.local_addr()?.port())
 }
 
-/// A folder that goes away with the process.
+/// A temporary folder that is deleted on drop.
 pub(crate) struct TemporaryFolder {
     pub(crate) path: PathBuf,
 }
@@ -104,7 +104,7 @@ impl TemporaryFolder {
 
 impl Drop for TemporaryFolder {
     fn drop(&mut self) {
-        // What remains is in the system's folder for temporary files.
+        // A failure is harmless, because the folder is in the system's temporary directory.
         let _ = std::fs::remove_dir_all(&self.path);
     }
 }

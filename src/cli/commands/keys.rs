@@ -1,8 +1,8 @@
-//! `flotilla generate-keys`.
+//! `flotilla generate-keys`: prints a random API key, API secret and cluster secret.
 
 use super::print;
 
-/// Letters without those that are mistaken for others.
+/// Alphanumeric characters, without easily confused ones such as `0` and `O`.
 const LETTERS: &[u8] = b"23456789abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ";
 
 pub(super) fn run() -> anyhow::Result<()> {
@@ -24,7 +24,7 @@ fn text(letters: usize) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn keys_are_long_and_new_each_time() {
+    fn generated_keys_have_the_requested_length_and_differ() {
         let (one, two) = (super::text(44), super::text(44));
         assert_eq!(one.len(), 44);
         assert_ne!(one, two);

@@ -1,17 +1,18 @@
-//! The command line of `livekit-server`: no subcommand, a flag for every key, and a few flags of its own.
+//! Compatibility with the `livekit-server` command line, which has no subcommand and one flag per
+//! key.
 //!
-//! [`translate`] rewrites such a line into one of `flotilla` before it is parsed.
+//! [`translate`] rewrites such arguments before clap parses them.
 
 use std::ffi::OsString;
 
 use anyhow::ensure;
 use flotilla_config::{Config, Secret, keys};
 use flotilla_node::api::listeners::tls::Certificates;
-use flotilla_node::run::Founding;
+use flotilla_node::run::BootstrapMode;
 
 use super::{ConfigArgs, print, setting};
 
-/// Flags that stand for a key.
+/// `livekit-server` flags and the configuration keys that they set.
 const ALIASES: [(&str, &str); 6] = [
     ("redis-host", "redis.address"),
     ("redis-password", "redis.password"),
@@ -21,7 +22,8 @@ const ALIASES: [(&str, &str); 6] = [
     ("memprofile", "debug_handler.memprofile"),
 ];
 
-/// `has_config`: the environment has a configuration, so a line without arguments starts a node.
+/// Rewrites `livekit-server` arguments as `flotilla` arguments. If the environment holds a
+/// configuration (`has_config`), an empty command line starts a node.
 pub(super) fn translate(line: Vec<OsString>, has_config: bool) -> Vec<OsString> {
     let is_flag = |word: &OsString| word.as_encoded_bytes().starts_with(b"--");
     let is_bare = line.get(1).map_or(has_config, |first| {
@@ -39,7 +41,7 @@ pub(super) fn translate(line: Vec<OsString>, has_config: bool) -> Vec<OsString> 
     let mut translated = Vec::from_iter(words.next());
     translated.extend(is_bare.then(|| subcommand.into()));
     while let Some(mut word) = words.next() {
-        // YAML may begin with `---`.
+        // Join flag and value with `=`, because YAML that starts with `---` would parse as a flag.
         if word == "--config-body"
             && let Some(body) = words.next()
         {
@@ -73,14 +75,14 @@ pub(super) fn translate(line: Vec<OsString>, has_config: bool) -> Vec<OsString> 
     translated
 }
 
-/// A node that is a cluster by itself, as LiveKit's server is without Redis.
+/// Runs a single-node cluster, like `livekit-server` without Redis.
 pub(super) fn single(args: &ConfigArgs) -> anyhow::Result<()> {
     let mut config = args.load(&[])?;
     ensure!(
         config.seeds.is_empty(),
         "cluster.seeds is set: a node of a cluster is started with `flotilla start`"
     );
-    // Each such node would have rooms of its own, and their participants would not meet.
+    // A Redis setting implies several nodes. As independent clusters, they would split each room.
     ensure!(
         !names_redis(&config),
         "Redis is configured, so there may be several nodes. Form a cluster with `flotilla cluster init` and `join`, \
@@ -90,14 +92,14 @@ pub(super) fn single(args: &ConfigArgs) -> anyhow::Result<()> {
         config = args.load(&[setting("cluster.bind", "127.0.0.1:7890")])?;
         config.secret = Some(Secret(format!("{:032x}", rand::random::<u128>())));
     }
-    super::start(config, Founding::IfNew)
+    super::start(config, BootstrapMode::IfNew)
 }
 
 fn names_redis(config: &Config) -> bool {
     config.ignored.iter().any(|key| key.path == "redis")
 }
 
-/// Reads a configuration and the certificates for clients as a start would, without opening a port.
+/// Validates the configuration and the client-facing certificates without opening a port.
 pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
     let config = args.load(&[])?;
     super::require_keys(&config)?;
@@ -113,7 +115,7 @@ pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `KEY=VALUE` of `--set`. A list's items are separated by commas.
+/// Parses the `KEY=VALUE` argument of `--set`. Commas separate list items.
 pub(super) fn parse_setting(text: &str) -> Result<(String, serde_norway::Value), &'static str> {
     let (path, value) = text.split_once('=').ok_or("KEY=VALUE is expected")?;
     let shape = keys::all()

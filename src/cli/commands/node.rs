@@ -1,5 +1,4 @@
-//! `flotilla node`: takes a node out of service and back, asked of the node that the configuration
-//! describes.
+//! `flotilla node`: drains or resumes a node through the configured node's admin port.
 
 use clap::{Args, Subcommand};
 
@@ -8,9 +7,9 @@ use super::cluster::administer;
 
 #[derive(Subcommand)]
 pub(super) enum NodeCommand {
-    /// Has a node take nobody new and move its participants to other nodes.
+    /// Drain a node: refuse joins and move its participants.
     Drain(NodeArgs),
-    /// Has a draining node take participants again.
+    /// Return a draining node to service.
     Resume(NodeArgs),
 }
 
@@ -18,7 +17,7 @@ pub(super) enum NodeCommand {
 pub(super) struct NodeArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Number of the node; without it the configured node itself.
+    /// Node ID. Defaults to the configured node.
     #[arg(long, value_name = "NUMBER")]
     node: Option<u64>,
 }

@@ -1,5 +1,5 @@
-//! `flotilla region`: lists regions, takes one out of service and back. It asks the node that the
-//! configuration describes.
+//! `flotilla region`: lists regions and changes their status through the configured node's admin
+//! port.
 
 use clap::{Args, Subcommand};
 
@@ -8,13 +8,13 @@ use super::cluster::administer;
 
 #[derive(Subcommand)]
 pub(super) enum RegionCommand {
-    /// Shows all regions with their status, lag and round trips.
+    /// List regions with their status, lag and RTT.
     List(ConfigArgs),
-    /// Takes a region out of service. If it runs, its clients are asked to resume elsewhere.
+    /// Take a region out of service. If it is running, its clients resume in other regions.
     Fail(RegionArgs),
-    /// Has a failed region take participants again.
+    /// Return a failed region to service.
     Return(RegionArgs),
-    /// Removes a failed or lost region for good.
+    /// Remove a failed or lost region permanently.
     Remove(RegionArgs),
 }
 

@@ -12,7 +12,7 @@ use super::print;
 
 #[derive(Subcommand)]
 pub(super) enum TokenCommand {
-    /// Prints an access token.
+    /// Print an access token.
     Create(Box<CreateArgs>),
 }
 
@@ -21,13 +21,13 @@ pub(super) struct CreateArgs {
     /// API key.
     #[arg(long, env = "LIVEKIT_API_KEY", default_value = DEV_KEY)]
     api_key: String,
-    /// Its secret.
+    /// API secret.
     #[arg(long, env = "LIVEKIT_API_SECRET", hide_env_values = true, default_value = DEV_SECRET)]
     api_secret: String,
-    /// Where clients connect; only for the hint that is printed.
+    /// Server URL. Used only in the printed hints.
     #[arg(long, env = "LIVEKIT_URL", default_value = "ws://127.0.0.1:7880")]
     url: String,
-    /// How long it is valid, with unit: `30m`, `6h`.
+    /// Token lifetime, for example `30m` or `6h`.
     #[arg(long, default_value = "6h")]
     valid_for: String,
     /// Participant's identity.
@@ -48,55 +48,55 @@ pub(super) struct CreateArgs {
     /// Room that the grants are for.
     #[arg(long)]
     room: Option<String>,
-    /// May join the room.
+    /// Allow joining the room.
     #[arg(long)]
     join: bool,
-    /// May create and delete rooms.
+    /// Allow creating and deleting rooms.
     #[arg(long)]
     create: bool,
-    /// May list rooms.
+    /// Allow listing rooms.
     #[arg(long)]
     list: bool,
-    /// May administer the room.
+    /// Allow administering the room.
     #[arg(long)]
     admin: bool,
-    /// May record.
+    /// Allow recording.
     #[arg(long)]
     record: bool,
-    /// May administer ingress.
+    /// Allow administering ingress.
     #[arg(long)]
     ingress_admin: bool,
     /// Room that participants may be moved to.
     #[arg(long)]
     destination_room: Option<String>,
-    /// May publish; `--can-publish=false` forbids it.
+    /// Allow publishing tracks; `--can-publish=false` forbids it.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     can_publish: Option<bool>,
-    /// May subscribe.
+    /// Allow subscribing to tracks.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     can_subscribe: Option<bool>,
-    /// May send data.
+    /// Allow sending data messages.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     can_publish_data: Option<bool>,
     /// Sources that may be published: camera, microphone, screen_share, screen_share_audio.
     #[arg(long, value_name = "SOURCE", value_delimiter = ',')]
     can_publish_sources: Vec<String>,
-    /// May change its own name, metadata and attributes.
+    /// Allow the participant to change its own name, metadata and attributes.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     can_update_own_metadata: Option<bool>,
-    /// May receive others' metrics.
+    /// Allow receiving other participants' metrics.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     can_subscribe_metrics: Option<bool>,
-    /// Not shown to others.
+    /// Hide the participant from other participants.
     #[arg(long)]
     hidden: bool,
-    /// Marked as a recorder.
+    /// Mark the participant as a recorder.
     #[arg(long)]
     recorder: bool,
-    /// Marked as an agent.
+    /// Mark the participant as an agent.
     #[arg(long)]
     agent: bool,
-    /// Only the token, without the hints.
+    /// Print only the token.
     #[arg(long, short)]
     quiet: bool,
 }
@@ -131,7 +131,7 @@ fn claims(args: &CreateArgs, now: u64) -> anyhow::Result<Claims> {
     let grants = args.join || args.create || args.list || args.admin || args.record;
     if !grants && !args.ingress_admin {
         bail!(
-            "a token without a grant opens nothing: give --join, --create, --list, --admin, --record or --ingress-admin"
+            "a token without a grant permits nothing: pass --join, --create, --list, --admin, --record or --ingress-admin"
         );
     }
     let life = flotilla_config::parse_duration(&args.valid_for).with_context(|| {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_follow_the_arguments() {
+    fn flags_set_grants_attributes_and_expiry() {
         let made =
             parse("--join --room r --identity i --can-publish=false --hidden --attribute a=b")
                 .expect("valid");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn useless_tokens_are_refused_with_a_reason() {
+    fn invalid_flags_are_refused_with_a_reason() {
         for (line, part) in [
             ("--join --identity i", "--room"),
             ("--admin", "--room"),

@@ -1,6 +1,7 @@
-//! The distance between the demo's regions: ports that pass everything on to a node, late.
+//! Simulates latency between demo regions with delaying TCP and UDP proxies.
 //!
-//! Each node advertises these ports to the others. So the delay needs no privilege and no code in the node.
+//! Each node advertises its proxy ports to the other nodes. The delay therefore needs no privilege
+//! and no code in the node.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -14,11 +15,11 @@ use tokio::time::{Instant, sleep_until};
 
 /// Delay in each direction.
 pub(super) const ONE_WAY: Duration = Duration::from_millis(40);
-/// Datagrams or reads that are on their way at a time.
+/// Maximum number of datagrams or TCP chunks in a delay queue.
 const IN_FLIGHT_MAX: usize = 4096;
 const READ_BYTES: usize = 16 * 1024;
 
-/// Passes connections on to a port of loopback. Returns only with an error.
+/// Proxies connections to loopback port `to`, with delay. Returns only on error.
 pub(super) async fn delay_tcp(listener: TcpListener, to: u16) -> io::Result<()> {
     loop {
         let (mut caller, _) = listener.accept().await?;
@@ -28,14 +29,14 @@ pub(super) async fn delay_tcp(listener: TcpListener, to: u16) -> io::Result<()> 
             node.set_nodelay(true)?;
             let ((from_caller, to_caller), (from_node, to_node)) = (caller.split(), node.split());
             tokio::select! {
-                ended = copy_late(from_caller, to_node) => ended,
-                ended = copy_late(from_node, to_caller) => ended,
+                ended = copy_delayed(from_caller, to_node) => ended,
+                ended = copy_delayed(from_node, to_caller) => ended,
             }
         });
     }
 }
 
-async fn copy_late(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
+async fn copy_delayed(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
     let (line, mut arriving) = mpsc::channel(IN_FLIGHT_MAX);
     let read = async move {
         let mut buffer = vec![0; READ_BYTES];
@@ -56,7 +57,8 @@ async fn copy_late(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<
     tokio::try_join!(read, write).map(drop)
 }
 
-/// Passes datagrams on to a port of loopback. Nodes answer to advertised ports, so nothing comes back here.
+/// Forwards datagrams to loopback port `to`, with delay. One direction suffices, because replies
+/// use the other node's proxy.
 pub(super) async fn delay_udp(socket: UdpSocket, to: u16) -> io::Result<()> {
     let (line, mut arriving) = mpsc::channel(IN_FLIGHT_MAX);
     let receive = async {

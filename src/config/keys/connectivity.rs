@@ -1,4 +1,4 @@
-//! The keys `tls.*` and `turn.*`.
+//! Reference entries for the keys `tls.*` and `turn.*`.
 
 use super::{Key, list, node};
 
@@ -7,19 +7,19 @@ pub(super) const KEYS: &[Key] = &[
         "tls.port",
         "port",
         "443 with `tls.cert_file`, else off",
-        "HTTPS and secure WebSocket. It may be the port of TURN and of `rtc.tcp_port`. 0: off.",
+        "HTTPS and secure WebSocket. It may share the port of TURN and of `rtc.tcp_port`. 0: off.",
     ),
     node(
         "tls.cert_file",
         "path",
         "none",
-        "PEM certificate chain for clients. A changed file is in use within two seconds. A client that asks for another name is refused.",
+        "PEM certificate chain for clients. Changes are reloaded within two seconds. A client whose SNI name does not match is refused.",
     ),
     node(
         "tls.key_file",
         "path",
         "none",
-        "PEM private key of that certificate.",
+        "PEM private key of `cert_file`.",
     ),
     node(
         "turn.enabled",
@@ -44,13 +44,13 @@ pub(super) const KEYS: &[Key] = &[
         "turn.public_tls_port",
         "port",
         "443",
-        "The port that clients are told for TURN over TLS.",
+        "Port advertised to clients for TURN over TLS.",
     ),
     node(
         "turn.domain",
         "name",
         "none",
-        "The name that clients are told for TURN over TLS. It may lead to any node of the cluster.",
+        "Host name advertised to clients for TURN over TLS. It may resolve to any node of the cluster.",
     ),
     node(
         "turn.cert_file",
@@ -62,13 +62,13 @@ pub(super) const KEYS: &[Key] = &[
         "turn.key_file",
         "path",
         "`tls.key_file`",
-        "PEM private key of that certificate.",
+        "PEM private key of `cert_file`.",
     ),
     node(
         "turn.external_tls",
         "true or false",
         "false",
-        "A proxy ends TLS, and `turn.tls_port` takes plain TCP.",
+        "A proxy terminates TLS, and `turn.tls_port` accepts plain TCP.",
     ),
     list(node(
         "turn.bind_addresses",
@@ -80,7 +80,7 @@ pub(super) const KEYS: &[Key] = &[
         "turn.ttl_seconds",
         "seconds",
         "300",
-        "How long after a join or resume a client can make allocations. Those that carry media live on.",
+        "Lifetime of the TURN credentials issued at a join or resume. Allocations that carry media outlive it.",
     ),
     node(
         "turn.per_user_relay_allocation_limit",
@@ -98,7 +98,7 @@ pub(super) const KEYS: &[Key] = &[
         "turn.deny_peer_cidrs",
         "list of addresses and networks",
         "[]",
-        "Media addresses that are never reached.",
+        "Media addresses to which TURN never relays.",
     )),
     node(
         "turn.proxy_protocol",

@@ -1,8 +1,9 @@
-//! LiveKit's keys that have no effect here, by the reason that the warning gives. A section stands for all its keys.
+//! LiveKit keys that Flotilla ignores, grouped by the reason in the warning. A section name covers
+//! all its keys.
 
 const GROUPS: &[(&str, &[&str])] = &[
     (
-        "the nodes agree among themselves and need nothing outside the cluster",
+        "nodes coordinate through Raft and need no external service",
         &[
             "redis",
             "room.create_room_enabled",
@@ -20,7 +21,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["rtc.port_range_start", "rtc.port_range_end"],
     ),
     (
-        "a node does not look for its public address; behind NAT, set rtc.node_ip",
+        "a node does not discover its public address; behind NAT, set rtc.node_ip",
         &[
             "rtc.use_external_ip",
             "rtc.advertise_internal_ip",
@@ -148,7 +149,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Each such key or section, with the reason.
+/// Returns each ignored key or section, with the reason.
 pub fn ignored() -> impl Iterator<Item = (&'static str, &'static str)> {
     GROUPS
         .iter()

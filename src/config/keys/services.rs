@@ -1,4 +1,4 @@
-//! The keys `webhook.*`.
+//! Reference entries for the keys `webhook.*`.
 
 use super::{Key, list, node};
 
@@ -7,7 +7,7 @@ pub(super) const KEYS: &[Key] = &[
         "webhook.urls",
         "list of URLs",
         "none",
-        "Where events are posted. A URL gets its region's events while any node of the region names it.",
+        "URLs that receive events. A URL receives a region's events while any node of that region lists it.",
     )),
     node(
         "webhook.api_key",
@@ -19,25 +19,25 @@ pub(super) const KEYS: &[Key] = &[
         "webhook.allow_own_addresses",
         "true or false",
         "false (true in development)",
-        "Permit URLs that lead to this node itself, to loopback or to a link-local address.",
+        "Permit URLs that resolve to this node itself, to loopback or to a link-local address.",
     ),
     node(
         "webhook.block_private_addresses",
         "true or false",
         "false",
-        "Refuse URLs that lead to any private address.",
+        "Refuse URLs that resolve to any private address.",
     ),
     list(node(
         "webhook.blocked_cidrs",
         "list of networks",
         "none",
-        "Refuse URLs that lead into these networks.",
+        "Refuse URLs that resolve into these networks.",
     )),
     list(node(
         "webhook.allowed_cidrs",
         "list of networks",
         "none",
-        "Permit these networks, whatever the three keys above say.",
+        "Permit these networks, overriding `allow_own_addresses`, `block_private_addresses` and `blocked_cidrs`.",
     )),
     list(node(
         "webhook.filter_params.include_events",

@@ -1,7 +1,8 @@
-//! An IPv4 address on an interface, by rtnetlink, and gratuitous ARP (RFC 826, RFC 5944 §4.6).
+//! Assigns an IPv4 address through rtnetlink and announces it by gratuitous ARP (RFC 826, RFC 5944
+//! §4.6).
 //!
-//! The address gets a lifetime, which the kernel keeps: if this process dies or is stopped, the address
-//! goes by itself. Needs `CAP_NET_ADMIN`, and `CAP_NET_RAW` for the announcement.
+//! The kernel expires the address if this process dies or is paused. Assignment needs
+//! `CAP_NET_ADMIN`, and the announcement needs `CAP_NET_RAW`.
 
 use std::io;
 use std::mem;
@@ -10,17 +11,17 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 
 use anyhow::{Context as _, bail};
 
-use super::KEPT;
+use super::ADDRESS_LIFETIME;
 use crate::interfaces::{self, Link};
 
-/// Ethernet, the only kind of network whose neighbours are told.
+/// ARP hardware type of Ethernet, the only supported link type.
 const ARPHRD_ETHER: u16 = 1;
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ARP_REQUEST: u16 = 1;
 
 pub(super) fn take(address: IpAddr, name: Option<&str>, announce: bool) -> anyhow::Result<()> {
     let (address, link) = find(address, name)?;
-    let seconds = KEPT.as_secs() as u32;
+    let seconds = ADDRESS_LIFETIME.as_secs() as u32;
     change(libc::RTM_NEWADDR, address, link.index, Some(seconds))
         .with_context(|| format!("{address} cannot be added to {}", link.name))?;
     if announce && let Some(hardware) = link.hardware {
@@ -48,13 +49,10 @@ fn find(address: IpAddr, name: Option<&str>) -> anyhow::Result<(Ipv4Addr, Link)>
     Ok((address, link))
 }
 
-/// Adds or removes an address, and waits for the kernel's answer.
-#[expect(
-    unsafe_code,
-    reason = "netlink is a socket that the standard library has not"
-)]
+/// Adds or removes an address, and waits for the netlink acknowledgement.
+#[expect(unsafe_code, reason = "the standard library has no netlink sockets")]
 fn change(kind: u16, address: Ipv4Addr, index: u32, seconds: Option<u32>) -> io::Result<()> {
-    // SAFETY: a plain system call; the descriptor is owned from here on.
+    // SAFETY: `socket` takes no pointers, and the new descriptor has no other owner.
     let socket = unsafe {
         let fd = libc::socket(
             libc::AF_NETLINK,
@@ -67,7 +65,7 @@ fn change(kind: u16, address: Ipv4Addr, index: u32, seconds: Option<u32>) -> io:
         OwnedFd::from_raw_fd(fd)
     };
     let message = message(kind, address, index, seconds);
-    // SAFETY: the pointer and length are the message's.
+    // SAFETY: the pointer and length describe `message`.
     let sent = unsafe {
         libc::send(
             socket.as_raw_fd(),
@@ -79,23 +77,23 @@ fn change(kind: u16, address: Ipv4Addr, index: u32, seconds: Option<u32>) -> io:
     if sent < 0 {
         return Err(io::Error::last_os_error());
     }
-    let mut answer = [0_u8; 1024];
-    // SAFETY: the pointer and length are the buffer's.
+    let mut response = [0_u8; 1024];
+    // SAFETY: the pointer and length describe `response`.
     let received = unsafe {
         libc::recv(
             socket.as_raw_fd(),
-            answer.as_mut_ptr().cast(),
-            answer.len(),
+            response.as_mut_ptr().cast(),
+            response.len(),
             0,
         )
     };
     let received = usize::try_from(received).map_err(|_| io::Error::last_os_error())?;
-    outcome(&answer[..received])
+    parse_ack(&response[..received])
 }
 
-/// The error in an acknowledgement: 0 is none.
-fn outcome(answer: &[u8]) -> io::Result<()> {
-    let code = answer
+/// Converts the error code of a netlink acknowledgement into a result.
+fn parse_ack(response: &[u8]) -> io::Result<()> {
+    let code = response
         .get(HEADER..)
         .and_then(|rest| rest.first_chunk::<4>())
         .map(|bytes| i32::from_ne_bytes(*bytes));
@@ -106,10 +104,11 @@ fn outcome(answer: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Bytes of `nlmsghdr`.
+/// Size of `nlmsghdr`, in bytes.
 const HEADER: usize = 16;
 
-/// `nlmsghdr`, `ifaddrmsg`, then the address, as local and as interface address, and its lifetime.
+/// Encodes a netlink request: `nlmsghdr`, `ifaddrmsg`, `IFA_LOCAL`, `IFA_ADDRESS` and an optional
+/// lifetime.
 fn message(kind: u16, address: Ipv4Addr, index: u32, seconds: Option<u32>) -> Vec<u8> {
     let create = if kind == libc::RTM_NEWADDR {
         libc::NLM_F_CREATE | libc::NLM_F_REPLACE
@@ -123,7 +122,7 @@ fn message(kind: u16, address: Ipv4Addr, index: u32, seconds: Option<u32>) -> Ve
     bytes.extend(flags.to_ne_bytes());
     bytes.extend(1_u32.to_ne_bytes());
     bytes.extend(0_u32.to_ne_bytes());
-    // Family, length of the prefix, flags, scope: universe.
+    // `ifaddrmsg`: family, prefix length, flags, scope (universe).
     bytes.extend([libc::AF_INET as u8, 32, 0, 0]);
     bytes.extend(index.to_ne_bytes());
     let mut attribute = |kind: u16, value: &[u8]| {
@@ -134,7 +133,7 @@ fn message(kind: u16, address: Ipv4Addr, index: u32, seconds: Option<u32>) -> Ve
     attribute(libc::IFA_LOCAL, &address.octets());
     attribute(libc::IFA_ADDRESS, &address.octets());
     if let Some(seconds) = seconds {
-        // Preferred and valid; the times of creation and change are the kernel's.
+        // `ifa_cacheinfo`: preferred and valid lifetimes, then two timestamps that the kernel sets.
         let mut times = Vec::with_capacity(16);
         for value in [seconds, seconds, 0, 0] {
             times.extend(value.to_ne_bytes());
@@ -146,11 +145,11 @@ fn message(kind: u16, address: Ipv4Addr, index: u32, seconds: Option<u32>) -> Ve
     bytes
 }
 
-/// Tells everybody on the network that the address is here.
+/// Broadcasts a gratuitous ARP request for the address.
 #[expect(unsafe_code, reason = "packet sockets are not in the standard library")]
 fn announce(address: Ipv4Addr, index: u32, hardware: [u8; 6]) -> io::Result<()> {
     let protocol = (libc::ETH_P_ARP as u16).to_be();
-    // SAFETY: a plain system call; the descriptor is owned from here on.
+    // SAFETY: `socket` takes no pointers, and the new descriptor has no other owner.
     let socket = unsafe {
         let fd = libc::socket(
             libc::AF_PACKET,
@@ -163,7 +162,7 @@ fn announce(address: Ipv4Addr, index: u32, hardware: [u8; 6]) -> io::Result<()> 
         OwnedFd::from_raw_fd(fd)
     };
     let packet = announcement(address, hardware);
-    // SAFETY: all zeros is a value of this plain C struct.
+    // SAFETY: an all-zero `sockaddr_ll` is valid.
     let mut to: libc::sockaddr_ll = unsafe { mem::zeroed() };
     to.sll_family = libc::AF_PACKET as u16;
     to.sll_protocol = protocol;
@@ -187,7 +186,7 @@ fn announce(address: Ipv4Addr, index: u32, hardware: [u8; 6]) -> io::Result<()> 
     Ok(())
 }
 
-/// A request for the address by the address, which neighbours take note of and nobody answers.
+/// Encodes a gratuitous ARP request, whose sender and target are both `address`.
 fn announcement(address: Ipv4Addr, hardware: [u8; 6]) -> Vec<u8> {
     let mut packet = Vec::with_capacity(28);
     packet.extend(ARPHRD_ETHER.to_be_bytes());
@@ -206,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_have_the_layout_of_the_kernel() {
+    fn netlink_and_arp_messages_have_the_expected_layout() {
         let address = Ipv4Addr::new(10, 79, 0, 201);
         let bytes = message(libc::RTM_NEWADDR, address, 7, Some(3));
         assert_eq!(bytes.len(), HEADER + 8 + 8 + 8 + 20);
@@ -218,19 +217,19 @@ mod tests {
         assert_eq!(shorter.len(), HEADER + 8 + 8 + 8);
         let arp = announcement(address, [2, 0, 0, 0, 0, 9]);
         assert_eq!(arp.len(), 28);
-        assert_eq!(arp[14..18], arp[24..28], "it asks for itself");
+        assert_eq!(arp[14..18], arp[24..28], "sender and target are equal");
     }
 
     #[test]
-    fn refusals_of_the_kernel_are_errors() {
+    fn netlink_error_code_becomes_an_io_error() {
         let acknowledgement = |code: i32| {
             let mut bytes = vec![0; HEADER];
             bytes.extend(code.to_ne_bytes());
             bytes
         };
-        assert!(outcome(&acknowledgement(0)).is_ok());
-        let refused = outcome(&acknowledgement(-libc::EPERM)).expect_err("refused");
+        assert!(parse_ack(&acknowledgement(0)).is_ok());
+        let refused = parse_ack(&acknowledgement(-libc::EPERM)).expect_err("refused");
         assert_eq!(refused.raw_os_error(), Some(libc::EPERM));
-        assert!(outcome(&[]).is_err());
+        assert!(parse_ack(&[]).is_err());
     }
 }

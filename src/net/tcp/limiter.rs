@@ -1,8 +1,7 @@
-//! Counts the connections of a port, in all and per address, and decides which one makes room.
+//! Limits connections per port and per client address.
 //!
-//! [`super::Port`] takes a [`Place`] for each connection that it accepts. A connection without a request
-//! waits; when all places are taken, the one that has waited longest closes for the next client. So idle
-//! connections never lock clients out.
+//! [`super::Port`] acquires a [`Permit`] for each connection. At the limit, the connection that has
+//! been idle longest is evicted. Idle connections therefore never lock out new clients.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,31 +11,31 @@ use tokio::sync::Notify;
 
 use crate::network::Network;
 
-/// Connections that may be closing to make room, besides those that are open.
-const LEAVING_MAX: usize = 64;
+/// Number of connections allowed above a limit while evicted connections are still closing.
+const EVICTING_MAX: usize = 64;
 
-/// Bounds of a port.
+/// The connection limits of a port.
 #[derive(Clone, Debug)]
-pub struct Bounds {
-    /// Connections at once.
+pub struct ConnectionLimits {
+    /// Maximum concurrent connections.
     pub connections: usize,
-    /// Those of one address; 0: no limit.
+    /// Maximum concurrent connections per client address. 0 means no limit.
     pub per_address: usize,
-    /// Addresses that are not counted one by one, besides loopback.
+    /// Networks exempt from the per-address limit. Loopback is always exempt.
     pub proxies: Vec<Network>,
 }
 
 /// Why a connection is refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// All places are taken by clients with a request.
+    /// The port's limit is reached, and no connection can be evicted.
     Full,
-    /// All places of its address are.
+    /// The limit for the client's address is reached, and none of its connections can be evicted.
     Address,
 }
 
 impl Refusal {
-    /// Its name in the metrics.
+    /// Returns the metric label.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {
@@ -46,102 +45,102 @@ impl Refusal {
     }
 }
 
-/// The places of a port. Cheap to clone.
+/// Issues connection permits and evicts idle connections at the limit. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Places {
-    bounds: Arc<Bounds>,
-    /// Shared by the port and all its connections; held for a few map operations at both ends of a
-    /// connection and of a request.
+pub struct ConnectionLimiter {
+    limits: Arc<ConnectionLimits>,
+    /// Shared by the port and its connections. Locked briefly when a connection or request starts
+    /// or ends.
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default, Debug)]
 struct State {
     open: usize,
-    /// Only those that are counted.
+    /// Per-address counts. Exempt addresses have no entry.
     addresses: HashMap<IpAddr, Address>,
-    /// Connections without a request, by when they began to wait.
-    waiting: BTreeMap<u64, Waiting>,
+    /// Connections without an active request, longest idle first.
+    idle: BTreeMap<u64, IdleConnection>,
     next: u64,
 }
 
 #[derive(Default, Debug)]
 struct Address {
     open: usize,
-    waiting: BTreeSet<u64>,
+    idle: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct IdleConnection {
     address: Option<IpAddr>,
-    leave: Arc<Notify>,
+    eviction: Arc<Notify>,
 }
 
-impl Places {
-    /// All places are free.
+impl ConnectionLimiter {
+    /// Creates a limiter with no open connections.
     #[must_use]
-    pub fn new(bounds: Bounds) -> Self {
+    pub fn new(limits: ConnectionLimits) -> Self {
         Self {
-            bounds: Arc::new(bounds),
+            limits: Arc::new(limits),
             state: Arc::default(),
         }
     }
 
-    /// A place for a new connection, which waits for its first request.
+    /// Acquires a permit for a new connection, which starts as idle.
     ///
     /// # Errors
-    /// All places are taken by connections with a request.
-    pub fn enter(&self, address: IpAddr) -> Result<Place, Refusal> {
-        let address = self.counted(address);
+    /// Fails if a limit is reached and no connection can be evicted.
+    pub fn acquire(&self, address: IpAddr) -> Result<Permit, Refusal> {
+        let address = self.address_key(address);
         let mut state = self.lock();
-        if let Some(known) = address.and_then(|address| state.addresses.get(&address)) {
-            let most = self.bounds.per_address;
-            if known.open >= most {
-                let oldest = known.waiting.first().copied();
-                let may_leave = known.open < most + LEAVING_MAX;
-                let oldest = oldest.filter(|_| may_leave).ok_or(Refusal::Address)?;
-                state.dismiss(oldest);
+        if let Some(entry) = address.and_then(|address| state.addresses.get(&address)) {
+            let limit = self.limits.per_address;
+            if entry.open >= limit {
+                let oldest = entry.idle.first().copied();
+                let may_evict = entry.open < limit + EVICTING_MAX;
+                let oldest = oldest.filter(|_| may_evict).ok_or(Refusal::Address)?;
+                state.evict(oldest);
             }
         }
-        if state.open >= self.bounds.connections {
-            let oldest = state.waiting.keys().next().copied();
-            let may_leave = state.open < self.bounds.connections + LEAVING_MAX;
-            let oldest = oldest.filter(|_| may_leave).ok_or(Refusal::Full)?;
-            state.dismiss(oldest);
+        if state.open >= self.limits.connections {
+            let oldest = state.idle.keys().next().copied();
+            let may_evict = state.open < self.limits.connections + EVICTING_MAX;
+            let oldest = oldest.filter(|_| may_evict).ok_or(Refusal::Full)?;
+            state.evict(oldest);
         }
         state.open += 1;
         if let Some(address) = address {
             state.addresses.entry(address).or_default().open += 1;
         }
-        let leave = Arc::new(Notify::new());
-        let turn = state.wait(address, &leave);
+        let eviction = Arc::new(Notify::new());
+        let idle_key = state.mark_idle(address, &eviction);
         drop(state);
-        Ok(Place {
-            places: self.clone(),
+        Ok(Permit {
+            limiter: self.clone(),
             address,
-            leave,
-            turn: Mutex::new(Some(turn)),
+            eviction,
+            idle_key: Mutex::new(Some(idle_key)),
         })
     }
 
-    /// Connections that are open now.
+    /// Returns the number of open connections.
     #[must_use]
     pub fn open(&self) -> usize {
         self.lock().open
     }
 
-    /// Those of them that have no request at present.
+    /// Returns the number of connections without an active request.
     #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.lock().waiting.len()
+    pub fn idle(&self) -> usize {
+        self.lock().idle.len()
     }
 
-    /// The address under which connections are counted; `None` if they are not.
-    fn counted(&self, address: IpAddr) -> Option<IpAddr> {
+    /// Returns the key for the per-address limit, or `None` if the address is exempt.
+    fn address_key(&self, address: IpAddr) -> Option<IpAddr> {
         let address = address.to_canonical();
-        let is_exempt = self.bounds.per_address == 0
+        let is_exempt = self.limits.per_address == 0
             || address.is_loopback()
-            || self.bounds.proxies.iter().any(|net| net.contains(address));
+            || self.limits.proxies.iter().any(|net| net.contains(address));
         (!is_exempt).then(|| host_of(address))
     }
 
@@ -150,7 +149,7 @@ impl Places {
     }
 }
 
-/// The address under which a host is counted. One host can use all addresses of its /64 network.
+/// Returns the key that identifies a host: its IPv4 address or its IPv6 /64 prefix.
 #[must_use]
 pub fn host_of(address: IpAddr) -> IpAddr {
     match address {
@@ -162,84 +161,86 @@ pub fn host_of(address: IpAddr) -> IpAddr {
 }
 
 impl State {
-    fn wait(&mut self, address: Option<IpAddr>, leave: &Arc<Notify>) -> u64 {
-        let turn = self.next;
+    fn mark_idle(&mut self, address: Option<IpAddr>, eviction: &Arc<Notify>) -> u64 {
+        let idle_key = self.next;
         self.next += 1;
-        let leave = leave.clone();
-        self.waiting.insert(turn, Waiting { address, leave });
-        if let Some(known) = address.and_then(|address| self.addresses.get_mut(&address)) {
-            known.waiting.insert(turn);
+        let eviction = eviction.clone();
+        self.idle
+            .insert(idle_key, IdleConnection { address, eviction });
+        if let Some(entry) = address.and_then(|address| self.addresses.get_mut(&address)) {
+            entry.idle.insert(idle_key);
         }
-        turn
+        idle_key
     }
 
-    fn stop_waiting(&mut self, turn: u64) -> Option<Waiting> {
-        let waiting = self.waiting.remove(&turn)?;
-        let known = waiting.address;
-        if let Some(known) = known.and_then(|address| self.addresses.get_mut(&address)) {
-            known.waiting.remove(&turn);
+    fn remove_idle(&mut self, idle_key: u64) -> Option<IdleConnection> {
+        let idle = self.idle.remove(&idle_key)?;
+        let entry = idle.address;
+        if let Some(entry) = entry.and_then(|address| self.addresses.get_mut(&address)) {
+            entry.idle.remove(&idle_key);
         }
-        Some(waiting)
+        Some(idle)
     }
 
-    fn dismiss(&mut self, turn: u64) {
-        if let Some(waiting) = self.stop_waiting(turn) {
-            waiting.leave.notify_one();
+    fn evict(&mut self, idle_key: u64) {
+        if let Some(idle) = self.remove_idle(idle_key) {
+            idle.eviction.notify_one();
         }
     }
 }
 
-/// One connection's place; free again when dropped.
+/// The permit of one connection. It is released on drop.
 #[derive(Debug)]
-pub struct Place {
-    places: Places,
+pub struct Permit {
+    limiter: ConnectionLimiter,
     address: Option<IpAddr>,
-    leave: Arc<Notify>,
-    /// Its turn to make room while it waits. Shared by the connection's socket and its requests.
-    turn: Mutex<Option<u64>>,
+    eviction: Arc<Notify>,
+    /// Key in the eviction queue while the connection is idle. Shared by the socket and the request
+    /// handlers.
+    idle_key: Mutex<Option<u64>>,
 }
 
-impl Place {
-    /// The places that it is one of.
-    pub(super) const fn among(&self) -> &Places {
-        &self.places
+impl Permit {
+    /// Returns the limiter that issued this permit.
+    pub(super) const fn limiter(&self) -> &ConnectionLimiter {
+        &self.limiter
     }
 
-    /// The connection has a request: it keeps its place.
-    pub fn keep(&self) {
-        let turn = self.turn().take();
-        if let Some(turn) = turn {
-            self.places.lock().stop_waiting(turn);
+    /// Marks the connection as active, which protects it from eviction.
+    pub fn mark_active(&self) {
+        let idle_key = self.idle_key().take();
+        if let Some(idle_key) = idle_key {
+            self.limiter.lock().remove_idle(idle_key);
         }
     }
 
-    /// The connection waits for its next request.
-    pub fn wait(&self) {
-        let mut own = self.turn();
+    /// Marks the connection as idle, which makes it evictable.
+    pub fn mark_idle(&self) {
+        let mut own = self.idle_key();
         if own.is_none() {
-            *own = Some(self.places.lock().wait(self.address, &self.leave));
+            *own = Some(self.limiter.lock().mark_idle(self.address, &self.eviction));
         }
     }
 
-    /// Returns when the connection has to make room.
-    pub async fn dismissed(&self) {
-        self.leave.notified().await;
+    /// Completes when the connection is evicted.
+    pub async fn evicted(&self) {
+        self.eviction.notified().await;
     }
 
-    fn turn(&self) -> MutexGuard<'_, Option<u64>> {
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+    fn idle_key(&self) -> MutexGuard<'_, Option<u64>> {
+        self.idle_key.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.keep();
-        let mut state = self.places.lock();
+        self.mark_active();
+        let mut state = self.limiter.lock();
         state.open -= 1;
         let Some(address) = self.address else { return };
-        if let Some(known) = state.addresses.get_mut(&address) {
-            known.open -= 1;
-            if known.open == 0 {
+        if let Some(entry) = state.addresses.get_mut(&address) {
+            entry.open -= 1;
+            if entry.open == 0 {
                 state.addresses.remove(&address);
             }
         }
@@ -252,84 +253,84 @@ mod tests {
 
     use super::*;
 
-    fn places(connections: usize, per_address: usize) -> Places {
-        Places::new(Bounds {
+    fn limiter(connections: usize, per_address: usize) -> ConnectionLimiter {
+        ConnectionLimiter::new(ConnectionLimits {
             connections,
             per_address,
             proxies: Vec::new(),
         })
     }
 
-    fn enter(places: &Places, address: &str) -> Result<Place, Refusal> {
-        places.enter(address.parse().expect("is an address"))
+    fn acquire(limiter: &ConnectionLimiter, address: &str) -> Result<Permit, Refusal> {
+        limiter.acquire(address.parse().expect("is an address"))
     }
 
-    fn is_dismissed(place: &Place) -> bool {
-        place.dismissed().now_or_never().is_some()
+    fn is_evicted(permit: &Permit) -> bool {
+        permit.evicted().now_or_never().is_some()
     }
 
     #[test]
-    fn the_longest_waiting_connection_makes_room() {
-        let places = places(3, 0);
-        let busy = enter(&places, "10.0.0.1").expect("free");
-        busy.keep();
-        let oldest = enter(&places, "10.0.0.2").expect("free");
-        let younger = enter(&places, "10.0.0.3").expect("free");
-        let next = enter(&places, "10.0.0.4").expect("room is made");
-        assert!(!is_dismissed(&busy) && is_dismissed(&oldest) && !is_dismissed(&younger));
-        // A request that is over makes it the youngest.
-        busy.wait();
+    fn longest_idle_connection_is_evicted() {
+        let limiter = limiter(3, 0);
+        let busy = acquire(&limiter, "10.0.0.1").expect("free");
+        busy.mark_active();
+        let oldest = acquire(&limiter, "10.0.0.2").expect("free");
+        let younger = acquire(&limiter, "10.0.0.3").expect("free");
+        let next = acquire(&limiter, "10.0.0.4").expect("evicts an idle connection");
+        assert!(!is_evicted(&busy) && is_evicted(&oldest) && !is_evicted(&younger));
+        // After its request, a connection moves to the back of the eviction queue.
+        busy.mark_idle();
         drop(oldest);
-        let _last = enter(&places, "10.0.0.5").expect("room is made");
-        assert!(is_dismissed(&younger) && !is_dismissed(&busy) && !is_dismissed(&next));
+        let _last = acquire(&limiter, "10.0.0.5").expect("evicts an idle connection");
+        assert!(is_evicted(&younger) && !is_evicted(&busy) && !is_evicted(&next));
     }
 
     #[test]
-    fn clients_with_requests_keep_their_places() {
-        let places = places(2, 0);
-        let busy: Vec<Place> = (0..2)
-            .map(|_| enter(&places, "10.0.0.1").expect("free"))
-            .inspect(Place::keep)
+    fn active_connections_are_not_evicted() {
+        let limiter = limiter(2, 0);
+        let busy: Vec<Permit> = (0..2)
+            .map(|_| acquire(&limiter, "10.0.0.1").expect("free"))
+            .inspect(Permit::mark_active)
             .collect();
-        assert_eq!(enter(&places, "10.0.0.2").err(), Some(Refusal::Full));
-        assert!(!busy.iter().any(is_dismissed));
+        assert_eq!(acquire(&limiter, "10.0.0.2").err(), Some(Refusal::Full));
+        assert!(!busy.iter().any(is_evicted));
         drop(busy);
-        assert_eq!(places.open(), 0);
-        assert!(enter(&places, "10.0.0.2").is_ok());
+        assert_eq!(limiter.open(), 0);
+        assert!(acquire(&limiter, "10.0.0.2").is_ok());
     }
 
     #[test]
-    fn one_address_has_its_share() {
-        let places = places(100, 2);
-        let held: Vec<Place> = ["2001:db8::1", "2001:db8::2"]
+    fn per_address_limit_groups_ipv6_by_prefix_and_exempts_loopback() {
+        let limiter = limiter(100, 2);
+        let held: Vec<Permit> = ["2001:db8::1", "2001:db8::2"]
             .into_iter()
-            .map(|address| enter(&places, address).expect("free"))
-            .inspect(Place::keep)
+            .map(|address| acquire(&limiter, address).expect("free"))
+            .inspect(Permit::mark_active)
             .collect();
         assert_eq!(
-            enter(&places, "2001:db8::3").err(),
+            acquire(&limiter, "2001:db8::3").err(),
             Some(Refusal::Address),
             "the same network"
         );
-        let _other = enter(&places, "2001:db8:0:1::3").expect("another network");
-        // Idle connections make room within their address.
-        held[1].wait();
-        let _next = enter(&places, "2001:db8::3").expect("room is made");
-        assert!(is_dismissed(&held[1]));
-        let local: Vec<_> = (0..9).map(|_| enter(&places, "127.0.0.1")).collect();
+        let _other = acquire(&limiter, "2001:db8:0:1::3").expect("another network");
+        // At the per-address limit, an idle connection of the same address is evicted.
+        held[1].mark_idle();
+        let _next = acquire(&limiter, "2001:db8::3").expect("evicts an idle connection");
+        assert!(is_evicted(&held[1]));
+        let local: Vec<_> = (0..9).map(|_| acquire(&limiter, "127.0.0.1")).collect();
         assert!(local.iter().all(Result::is_ok), "loopback is not counted");
     }
 
     #[test]
-    fn room_is_made_only_as_fast_as_connections_close() {
-        let places = places(1, 0);
+    fn acquire_fails_while_too_many_evicted_connections_are_open() {
+        let limiter = limiter(1, 0);
         let mut held = Vec::new();
-        while let Ok(place) = enter(&places, "10.0.0.1") {
-            held.push(place);
-            assert!(held.len() < 1000, "there is an end");
+        while let Ok(permit) = acquire(&limiter, "10.0.0.1") {
+            held.push(permit);
+            assert!(held.len() < 1000, "the limiter must refuse eventually");
         }
-        assert_eq!(held.len(), 1 + LEAVING_MAX);
+        assert_eq!(held.len(), 1 + EVICTING_MAX);
         held.clear();
-        assert_eq!(places.open(), 0);
+        assert_eq!(limiter.open(), 0);
     }
 }

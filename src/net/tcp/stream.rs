@@ -1,8 +1,7 @@
-//! A client's connection that ends by itself when the client neither says nor reads anything.
+//! A TCP stream with inactivity timeouts.
 //!
-//! Wraps the socket below hyper and tonic, so that the same bounds hold for requests, responses,
-//! WebSockets and streams of gRPC. Time counts only while nothing moves: a slow client that goes on keeps its
-//! connection.
+//! It wraps the socket below hyper and tonic, so the same limits apply to HTTP, WebSocket and gRPC.
+//! Any progress resets a timeout, so a slow client keeps its connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,42 +20,41 @@ use tonic::codegen::http::Extensions;
 use tonic::transport::server::{Connected, TlsConnectInfo};
 
 use super::PortMetrics;
-use super::limiter::{Place, Refusal};
+use super::limiter::{Permit, Refusal};
 use crate::memory::Share;
 
-/// Bytes of a request's headers that cost nothing of the common memory.
+/// Header bytes per request that are not charged to the shared memory budget.
 const SMALL_HEADERS: usize = 16 * 1024;
 
-/// How long the clients of a port may do nothing.
+/// Timeouts and socket options for the connections of a port.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct StreamConfig {
     /// The port's name in the metrics.
     pub port: &'static str,
-    /// Until its first byte.
+    /// Timeout for the client's first byte.
     pub first_byte: Duration,
-    /// Between two bytes; `None` for HTTP, where the server above knows the requests.
-    pub silence: Option<Duration>,
-    /// Without reading what is written to it.
-    pub unread: Duration,
-    /// Acknowledge what has arrived before waiting for more. SDKs on the Rust core hold back a small message until the one before is
-    /// acknowledged (Nagle's algorithm), and lose it if they close the connection meanwhile. The kernel takes up to
-    /// 40 ms for that by itself, in the hope of an answer to send along.
-    pub acknowledge: bool,
+    /// Idle timeout between reads. `None` for HTTP, where the server applies per-request timeouts.
+    pub idle_timeout: Option<Duration>,
+    /// Timeout for a write that blocks because the client does not read.
+    pub write_timeout: Duration,
+    /// Whether to set `TCP_QUICKACK` after reads, which avoids ACK delays of up to 40 ms. SDKs on
+    /// LiveKit's Rust core use Nagle's algorithm, and lose a buffered message if they close before
+    /// the ACK.
+    pub quick_ack: bool,
 }
 
-/// What a connection does at present. Shared by its socket, which sees the bytes, and the HTTP server, which
-/// sees the requests.
+/// A connection's phase and last activity, shared by its socket and the HTTP server.
 #[derive(Debug)]
 pub struct Activity {
-    /// Its place among the port's connections.
-    pub place: Place,
-    /// Where it comes from, or the client that a trusted proxy has named.
+    /// The connection's permit from the limiter.
+    pub permit: Permit,
+    /// The client's address, from the socket or from a trusted PROXY header.
     pub client: SocketAddr,
-    begun: Instant,
-    /// Milliseconds from `begun` until it last did something that counts.
+    opened_at: Instant,
+    /// Time of the last activity, in milliseconds since `opened_at`.
     last: AtomicU64,
     phase: AtomicU64,
-    /// Counts it as open, also after its socket has moved to a shard.
+    /// Gauge of open connections. It includes sockets that have moved to a shard.
     open: IntGauge,
 }
 
@@ -66,31 +64,31 @@ impl Drop for Activity {
     }
 }
 
-/// Where an HTTP connection is.
+/// The phase of an HTTP connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// A request's headers have begun to arrive, or the first ones are waited for.
+    /// Receiving request headers, or waiting for the first request.
     Headers = 0,
-    /// A request is being answered, or the connection is a WebSocket.
+    /// Handling a request, or upgraded to a WebSocket.
     Request = 1,
-    /// The response is on its way or has been sent, and the next request may come.
+    /// Flushing the response or waiting for the next request.
     Idle = 2,
 }
 
 impl Activity {
-    pub(super) fn new(place: Place, client: SocketAddr, open: IntGauge) -> Self {
+    pub(super) fn new(permit: Permit, client: SocketAddr, open: IntGauge) -> Self {
         open.inc();
         Self {
             open,
-            place,
+            permit,
             client,
-            begun: Instant::now(),
+            opened_at: Instant::now(),
             last: AtomicU64::new(0),
             phase: AtomicU64::new(Phase::Headers as u64),
         }
     }
 
-    /// Where the connection is.
+    /// Returns the current phase.
     #[must_use]
     pub fn phase(&self) -> Phase {
         match self.phase.load(Ordering::Relaxed) {
@@ -100,13 +98,13 @@ impl Activity {
         }
     }
 
-    /// Enters a phase; its time begins now.
+    /// Enters a phase and resets the activity timestamp.
     pub fn enter(&self, phase: Phase) {
         self.touch();
         self.phase.store(phase as u64, Ordering::Relaxed);
         match phase {
-            Phase::Request => self.place.keep(),
-            Phase::Idle => self.place.wait(),
+            Phase::Request => self.permit.mark_active(),
+            Phase::Idle => self.permit.mark_idle(),
             Phase::Headers => {}
         }
     }
@@ -114,36 +112,36 @@ impl Activity {
     /// When the phase began, or the client last read something while idle.
     #[must_use]
     pub fn last(&self) -> Instant {
-        self.begun + Duration::from_millis(self.last.load(Ordering::Relaxed))
+        self.opened_at + Duration::from_millis(self.last.load(Ordering::Relaxed))
     }
 
-    async fn dismissed(self: Arc<Self>) {
-        self.place.dismissed().await;
+    async fn evicted(self: Arc<Self>) {
+        self.permit.evicted().await;
     }
 
     fn touch(&self) {
-        let elapsed = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let elapsed = u64::try_from(self.opened_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last.store(elapsed, Ordering::Relaxed);
     }
 }
 
-/// The connection.
+/// An accepted TCP connection that fails on timeout or eviction.
 pub struct Stream {
     socket: TcpStream,
     activity: Arc<Activity>,
-    patience: Patience,
+    config: StreamConfig,
     metrics: Arc<PortMetrics>,
-    /// When the client was last heard; `None`: never.
-    heard: Option<Instant>,
-    listening: Option<Pin<Box<Sleep>>>,
+    /// Time of the last successful read.
+    last_read: Option<Instant>,
+    read_timer: Option<Pin<Box<Sleep>>>,
     /// Bytes were read, and no write has carried their acknowledgement since.
     owes_ack: bool,
-    /// Since when the client has read nothing.
-    unread_since: Option<Instant>,
-    writing: Option<Pin<Box<Sleep>>>,
-    /// Ready when the connection has to make room for another one.
-    dismissed: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
-    /// Bytes of headers so far, and their share of the common memory.
+    /// Time since which writes have been blocked.
+    blocked_since: Option<Instant>,
+    write_timer: Option<Pin<Box<Sleep>>>,
+    /// Completes when the limiter evicts this connection.
+    evicted: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
+    /// Header bytes received for the current request.
     headers: usize,
     memory: Share,
 }
@@ -152,68 +150,68 @@ impl Stream {
     pub(super) fn new(
         socket: TcpStream,
         activity: Activity,
-        patience: Patience,
+        config: StreamConfig,
         memory: Share,
         metrics: Arc<PortMetrics>,
     ) -> Self {
         let activity = Arc::new(activity);
-        let dismissed = Box::pin(activity.clone().dismissed());
+        let evicted = Box::pin(activity.clone().evicted());
         Self {
             socket,
             activity,
-            dismissed,
-            patience,
+            evicted,
+            config,
             metrics,
-            heard: None,
-            listening: None,
+            last_read: None,
+            read_timer: None,
             owes_ack: false,
-            unread_since: None,
-            writing: None,
+            blocked_since: None,
+            write_timer: None,
             headers: 0,
             memory,
         }
     }
 
-    /// What the connection does, for the server above it.
+    /// Returns the activity state that the stream shares with the HTTP server.
     #[must_use]
     pub fn activity(&self) -> &Arc<Activity> {
         &self.activity
     }
 
-    /// Where its end is counted.
+    /// Returns the counters of the port that accepted this connection.
     #[must_use]
     pub fn metrics(&self) -> &Arc<PortMetrics> {
         &self.metrics
     }
 
-    /// Takes the connection as one from the client that a proxy has named.
+    /// Attributes the connection to the client address from a PROXY header.
     ///
     /// # Errors
-    /// That client has no place. The refusal is counted.
-    pub fn count_as(&mut self, client: SocketAddr) -> Result<(), Refusal> {
-        let place = self
+    /// Fails, and counts a refusal, if the limiter has no permit for that client.
+    pub fn set_client_address(&mut self, client: SocketAddr) -> Result<(), Refusal> {
+        let permit = self
             .activity
-            .place
-            .among()
-            .enter(client.ip())
+            .permit
+            .limiter()
+            .acquire(client.ip())
             .inspect_err(|refusal| {
-                let labels = [self.patience.port, refusal.label()];
+                let labels = [self.config.port, refusal.label()];
                 self.metrics.refused.with_label_values(&labels).inc();
             })?;
-        self.activity = Arc::new(Activity::new(place, client, self.activity.open.clone()));
-        self.dismissed = Box::pin(self.activity.clone().dismissed());
+        self.activity = Arc::new(Activity::new(permit, client, self.activity.open.clone()));
+        self.evicted = Box::pin(self.activity.clone().evicted());
         Ok(())
     }
 
-    /// The next byte, which stays unread.
+    /// Returns the next byte without consuming it.
     ///
     /// # Errors
-    /// The connection has ended.
+    /// Fails if the connection is closed.
     pub async fn peek(&mut self) -> io::Result<u8> {
         let mut byte = [0];
         let peeked = std::future::poll_fn(|context| {
             match self.socket.poll_peek(context, &mut ReadBuf::new(&mut byte)) {
-                Poll::Pending => self.poll_silence(context).map(Err),
+                Poll::Pending => self.poll_read_timeout(context).map(Err),
                 ready => ready,
             }
         });
@@ -223,10 +221,10 @@ impl Stream {
         }
     }
 
-    /// The non-blocking socket, for a thread outside the runtime.
+    /// Converts the stream into a non-blocking socket for use outside the runtime.
     ///
     /// # Errors
-    /// The process has no free handle.
+    /// Fails if the process has no free file descriptor.
     pub fn into_socket(self) -> io::Result<std::net::TcpStream> {
         Ok(self.socket.as_fd().try_clone_to_owned()?.into())
     }
@@ -236,9 +234,9 @@ impl Stream {
         io::Error::new(io::ErrorKind::TimedOut, reason)
     }
 
-    /// Counts what has been read of a request's headers.
+    /// Charges received header bytes to the memory budget. Fails if the budget is exhausted.
     fn count_headers(&mut self, bytes: usize) -> io::Result<()> {
-        if bytes == 0 || self.patience.silence.is_some() {
+        if bytes == 0 || self.config.idle_timeout.is_some() {
             return Ok(());
         }
         match self.activity.phase() {
@@ -261,22 +259,22 @@ impl Stream {
         Err(self.close("request_memory"))
     }
 
-    /// Whether a silent client is to be given up, or has to make room.
-    fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
-        if self.dismissed.as_mut().poll(context).is_ready() {
-            self.dismissed = Box::pin(std::future::pending());
+    /// Returns an error once the read timeout expires or the connection is evicted.
+    fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+        if self.evicted.as_mut().poll(context).is_ready() {
+            self.evicted = Box::pin(std::future::pending());
             return Poll::Ready(self.close("made_room"));
         }
-        let due = match (self.heard, self.patience.silence) {
+        let due = match (self.last_read, self.config.idle_timeout) {
             (_, None) => return Poll::Pending,
-            (None, Some(_)) => self.activity.begun + self.patience.first_byte,
-            (Some(heard), Some(silence)) => heard + silence,
+            (None, Some(_)) => self.activity.opened_at + self.config.first_byte,
+            (Some(last_read), Some(idle_timeout)) => last_read + idle_timeout,
         };
-        ready!(poll_until(&mut self.listening, due, context));
+        ready!(poll_until(&mut self.read_timer, due, context));
         Poll::Ready(self.close("silent"))
     }
 
-    /// After a write: whether a client that does not read is to be given up.
+    /// Applies the write timeout to the result of a write.
     fn check_write(
         &mut self,
         written: Poll<io::Result<usize>>,
@@ -284,23 +282,24 @@ impl Stream {
     ) -> Poll<io::Result<usize>> {
         if written.is_ready() {
             self.owes_ack = false;
-            self.unread_since = None;
+            self.blocked_since = None;
             if self.activity.phase() == Phase::Idle {
                 self.activity.touch();
             }
             return written;
         }
-        let since = *self.unread_since.get_or_insert_with(Instant::now);
+        let since = *self.blocked_since.get_or_insert_with(Instant::now);
         ready!(poll_until(
-            &mut self.writing,
-            since + self.patience.unread,
+            &mut self.write_timer,
+            since + self.config.write_timeout,
             context
         ));
         Poll::Ready(Err(self.close("not_reading")))
     }
 }
 
-/// Ready at `due`. The timer is moved only when it fires too early, as `due` moves with every byte.
+/// Becomes ready at `due`. The timer is reset only when it fires early, because `due` changes with
+/// every read.
 fn poll_until(
     timer: &mut Option<Pin<Box<Sleep>>>,
     due: Instant,
@@ -326,18 +325,18 @@ impl AsyncRead for Stream {
         match Pin::new(&mut self.socket).poll_read(context, buffer) {
             Poll::Ready(read) => {
                 read?;
-                self.heard = Some(Instant::now());
+                self.last_read = Some(Instant::now());
                 let bytes = buffer.filled().len() - before;
-                self.owes_ack |= bytes > 0 && self.patience.acknowledge;
+                self.owes_ack |= bytes > 0 && self.config.quick_ack;
                 Poll::Ready(self.count_headers(bytes))
             }
             Poll::Pending => {
                 if std::mem::take(&mut self.owes_ack) {
-                    // Without it the connection goes on as well, with delays.
+                    // A failure only delays the ACK.
                     #[cfg(target_os = "linux")]
                     let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
                 }
-                self.poll_silence(context).map(Err)
+                self.poll_read_timeout(context).map(Err)
             }
         }
     }
@@ -375,12 +374,12 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// The connection that a gRPC call came on, in the call's extensions.
+/// A request extension that identifies the connection of a gRPC call.
 #[derive(Clone, Debug)]
 pub struct Caller(Arc<Activity>);
 
 impl Caller {
-    /// The connection of a call with these extensions.
+    /// Extracts the caller from request extensions, with or without TLS.
     #[must_use]
     pub fn of(extensions: &Extensions) -> Option<&Self> {
         let encrypted = || extensions.get::<TlsConnectInfo<Self>>();
@@ -389,7 +388,7 @@ impl Caller {
             .or_else(|| encrypted().map(TlsConnectInfo::get_ref))
     }
 
-    /// The caller has shown that it may call: its connection keeps its place.
+    /// Protects the connection from eviction. Call it after the caller has authenticated.
     pub fn admit(&self) {
         if self.0.phase() != Phase::Request {
             self.0.enter(Phase::Request);

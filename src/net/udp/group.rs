@@ -1,5 +1,6 @@
-//! The datagrams of a queue by destination, in the order they were queued: a chain for each.
-//! Kept from call to call, so that nothing is allocated once it has grown to the queue's size.
+//! Groups queued datagrams by destination and preserves their order.
+//!
+//! The buffers are reused, so grouping does not allocate in the steady state.
 
 use std::hash::Hasher as _;
 use std::net::{IpAddr, SocketAddr};
@@ -8,41 +9,41 @@ use flotilla_media::index::IdHasher;
 use flotilla_media::path::Path;
 use flotilla_media::transmit::Datagram;
 
-/// No datagram, or no group.
+/// Sentinel index for the end of a list or an empty hash slot.
 const NONE: u32 = u32::MAX;
 
-/// Chains of datagrams.
+/// One linked list of datagram indices per destination.
 #[derive(Default)]
 pub(super) struct Groups {
     groups: Vec<Group>,
-    /// Datagram that follows each one to the same destination.
+    /// For each datagram, the index of the next datagram to the same destination.
     next: Vec<u32>,
-    /// Groups by destination: open addressing over a power of two.
+    /// Open-addressing hash table from destination to group index. Its size is a power of two.
     slots: Vec<u32>,
 }
 
-/// One destination.
+/// The list of datagrams for one destination.
 #[derive(Clone, Copy)]
 pub(super) struct Group {
     pub(super) to: Path,
-    /// Its oldest datagram.
+    /// Index of the group's first datagram.
     pub(super) first: usize,
     last: u32,
 }
 
 impl Groups {
-    /// Sorts a queue's datagrams.
+    /// Rebuilds the groups from a queue's datagrams.
     pub(super) fn fill(&mut self, datagrams: &[Datagram]) {
         self.groups.clear();
         self.next.clear();
         self.next.resize(datagrams.len(), NONE);
-        // Written from front to back, which also brings it into the cache.
+        // Resetting the table sequentially also loads it into the CPU cache.
         self.slots.clear();
         self.slots
             .resize((datagrams.len() * 2).next_power_of_two(), NONE);
         let mut last: Option<usize> = None;
         for (index, datagram) in datagrams.iter().enumerate() {
-            // Frames come whole: mostly it goes where the one before it goes.
+            // Fast path: the packets of a frame are consecutive and share a destination.
             last = Some(match last {
                 Some(group) if self.groups[group].to == datagram.to => {
                     self.append(group, index);
@@ -58,7 +59,7 @@ impl Groups {
         &self.groups
     }
 
-    /// The datagram that follows one to the same destination.
+    /// Returns the index of the next datagram to the same destination.
     pub(super) fn next(&self, index: usize) -> Option<usize> {
         let next = self.next[index];
         (next != NONE).then_some(next as usize)
@@ -70,7 +71,8 @@ impl Groups {
         group.last = index as u32;
     }
 
-    /// Adds a datagram to the group of its destination, a new one if need be; which one.
+    /// Adds a datagram to its destination's group, creating the group if needed. Returns the group
+    /// index.
     fn add(&mut self, index: usize, to: Path) -> usize {
         let mask = self.slots.len() - 1;
         let mut at = hash(to.remote()) as usize & mask;
@@ -95,8 +97,8 @@ impl Groups {
     }
 }
 
-/// Mixes an address; clients cannot gain by collisions, their addresses cost them sockets. Many clients may have one
-/// IP address and differ in the port alone.
+/// Hashes IP and port, since many clients can share one IP. The hash is unkeyed, because each
+/// collision costs an attacker a connection.
 fn hash(address: SocketAddr) -> u64 {
     let ip = match address.ip() {
         IpAddr::V4(ip) => u64::from(u32::from(ip)),
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn chains_keep_the_order_of_each_destination() {
+    fn groups_preserve_order_per_destination() {
         let mut groups = Groups::default();
         for round in 0..3 {
             let ports: Vec<u16> = (0..500)
@@ -149,15 +151,15 @@ mod tests {
         assert!(groups.groups().is_empty());
     }
 
-    /// An office, or a benchmark: they must not all look for their places in one chain.
+    /// Clients behind one NAT must not collide in the hash table.
     #[test]
-    fn clients_behind_one_address_spread() {
+    fn hash_spreads_ports_of_one_ip() {
         for ip in ["10.0.0.1", "2001:db8::1"] {
             let ip: IpAddr = ip.parse().expect("an address");
             let slots: std::collections::HashSet<u64> = (30_000..30_500)
                 .map(|port| hash(SocketAddr::new(ip, port)) & 1023)
                 .collect();
-            // 500 balls in 1,024 boxes at random: 395 boxes.
+            // A uniform hash maps 500 keys to about 395 of 1,024 slots.
             assert!(slots.len() > 350, "{}", slots.len());
         }
     }

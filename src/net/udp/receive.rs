@@ -1,5 +1,5 @@
-//! Datagrams in with `recvmmsg`: many messages in a call and, with GRO, many datagrams of one sender
-//! in a message.
+//! Batched receive with `recvmmsg`. With GRO, one message holds several datagrams from the same
+//! sender.
 
 use std::io;
 use std::mem::{self, MaybeUninit};
@@ -7,48 +7,50 @@ use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::{Duration, SystemTime};
 
-use super::{canonical, is_of_a_send, set_option};
+use super::{canonical, is_transient, set_option};
 
-/// Messages in one call. More brings nothing measurable and takes 64 kB each.
+/// Maximum messages per `recvmmsg` call. Each takes 64 kB, and more gave no measurable gain.
 const MESSAGES: usize = 32;
-/// Messages in a call while few arrive. Each one's header is written before the call, into a cold cache.
+/// Messages per `recvmmsg` call under light load, where initializing unused headers only costs
+/// cache misses.
 const MESSAGES_FEW: usize = 4;
-/// What a message of joined datagrams may have.
-const JOINED_BYTES_MAX: usize = 65_536;
-/// What a message of one datagram may have here; longer ones are cut and then of no use.
+/// Buffer size per message with GRO.
+const GRO_BYTES_MAX: usize = 65_536;
+/// Buffer size per message without GRO. Longer datagrams are truncated and dropped.
 const SINGLE_BYTES_MAX: usize = 2048;
-/// Words of control data for a message: one `UDP_GRO` and one time of arrival.
+/// Size of a message's control buffer, in 64-bit words. It fits `UDP_GRO` and a timestamp.
 const CONTROL_WORDS: usize = 8;
 
-/// Asks the kernel to join datagrams; whether it does.
+/// Enables GRO. Returns whether the kernel supports it.
 pub(super) fn enable_gro(socket: &UdpSocket) -> bool {
     set_option(socket, libc::SOL_UDP, libc::UDP_GRO, &1).is_ok()
 }
 
-/// Asks the kernel to say when each message arrived.
+/// Enables kernel receive timestamps.
 pub(super) fn enable_timestamps(socket: &UdpSocket) -> io::Result<()> {
     set_option(socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, &1)
 }
 
-/// Receives and hands over.
+/// Buffers and read position for `recvmmsg`.
 pub(super) struct Receiver {
     message_bytes: usize,
     buffer: Box<[u8]>,
     names: Box<[libc::sockaddr_storage]>,
     controls: Box<[[u64; CONTROL_WORDS]]>,
     headers: Headers,
-    /// Messages that the next call asks for.
-    wanted: usize,
-    /// The last call got fewer, so it has emptied the socket.
+    /// Number of messages to request in the next `recvmmsg` call.
+    batch_size: usize,
+    /// Whether the last `recvmmsg` call returned a partial batch, which means that the socket is
+    /// empty.
     is_drained: bool,
-    /// Messages of the last call.
+    /// Number of messages that the last `recvmmsg` call returned.
     filled: usize,
-    /// The message to go on with, and where in it.
+    /// Index of the next message to deliver.
     message: usize,
     offset: usize,
 }
 
-/// The kernel's view of the buffers; filled in anew for each call.
+/// The arguments of `recvmmsg`, rebuilt for each call.
 struct Headers {
     iovecs: Box<[libc::iovec]>,
     messages: Box<[libc::mmsghdr]>,
@@ -58,7 +60,7 @@ struct Headers {
 // SAFETY: the pointers are written and used within `Receiver::fill`, by the thread that runs it.
 unsafe impl Send for Headers {}
 
-/// A value of a C struct for which all zeros is a good one.
+/// Returns a zeroed C struct. The all-zero bit pattern must be valid for `T`.
 #[expect(
     unsafe_code,
     reason = "C structs have private padding on some platforms"
@@ -70,13 +72,9 @@ const fn zeroed<T: Copy>() -> T {
 }
 
 impl Receiver {
-    /// `joined`: messages may hold more than one datagram.
-    pub(super) fn new(joined: bool) -> Self {
-        let message_bytes = if joined {
-            JOINED_BYTES_MAX
-        } else {
-            SINGLE_BYTES_MAX
-        };
+    /// Allocates the buffers. With `gro`, each is large enough for coalesced datagrams.
+    pub(super) fn new(gro: bool) -> Self {
+        let message_bytes = if gro { GRO_BYTES_MAX } else { SINGLE_BYTES_MAX };
         Self {
             message_bytes,
             buffer: vec![0; MESSAGES * message_bytes].into(),
@@ -86,7 +84,7 @@ impl Receiver {
                 iovecs: vec![zeroed(); MESSAGES].into(),
                 messages: vec![zeroed(); MESSAGES].into(),
             },
-            wanted: MESSAGES_FEW,
+            batch_size: MESSAGES_FEW,
             is_drained: false,
             filled: 0,
             message: 0,
@@ -94,62 +92,64 @@ impl Receiver {
         }
     }
 
-    /// Whether received datagrams wait to be handed over.
+    /// Returns whether undelivered datagrams are buffered.
     pub(super) const fn has_more(&self) -> bool {
         self.message < self.filled
     }
 
-    /// Hands over about `most` datagrams, or fewer if there are no more or `handle` has enough.
+    /// Delivers about `limit` datagrams. Stops early if the socket is empty or `handle` returns
+    /// false.
     pub(super) fn receive(
         &mut self,
         socket: &UdpSocket,
-        most: usize,
+        limit: usize,
         mut handle: impl FnMut(SocketAddr, Option<SystemTime>, &mut [u8]) -> bool,
     ) -> io::Result<usize> {
         let mut count = 0;
         loop {
             while self.has_more() {
-                let (handed, wants_more) = self.hand_over(&mut handle);
-                count += handed;
+                let (delivered, wants_more) = self.deliver(&mut handle);
+                count += delivered;
                 if !wants_more {
                     return Ok(count);
                 }
             }
             let drained = mem::take(&mut self.is_drained);
             self.filled = 0;
-            if count >= most || (drained && count > 0) {
+            if count >= limit || (drained && count > 0) {
                 return Ok(count);
             }
             match self.fill(socket) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(count),
-                Err(error) if is_of_a_send(&error) => {}
+                Err(error) if is_transient(&error) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Hands over the rest of the current message; how many datagrams, and whether more are wanted.
-    fn hand_over(
+    /// Delivers the rest of the current message. Returns the datagram count and whether `handle`
+    /// accepts more.
+    fn deliver(
         &mut self,
         handle: &mut impl FnMut(SocketAddr, Option<SystemTime>, &mut [u8]) -> bool,
     ) -> (usize, bool) {
         let header = &self.headers.messages[self.message];
         let len = header.msg_len as usize;
         let from = address(&self.names[self.message]);
-        let cut = header.msg_hdr.msg_flags & libc::MSG_TRUNC != 0;
-        let told = Told::of(&header.msg_hdr, &self.controls[self.message]);
-        let segment = told.segment_bytes.unwrap_or(len);
+        let truncated = header.msg_hdr.msg_flags & libc::MSG_TRUNC != 0;
+        let parsed = ControlData::of(&header.msg_hdr, &self.controls[self.message]);
+        let segment = parsed.segment_bytes.unwrap_or(len);
         let start = self.message * self.message_bytes;
         let mut count = 0;
-        if let Some(from) = from.filter(|_| !cut) {
-            // An empty datagram is one, too, but nobody's.
+        if let Some(from) = from.filter(|_| !truncated) {
+            // Empty datagrams are skipped.
             while self.offset < len {
                 let end = (self.offset + segment.max(1)).min(len);
                 let datagram = &mut self.buffer[start + self.offset..start + end];
                 self.offset = end;
                 count += 1;
-                if !handle(from, told.arrived, datagram) {
+                if !handle(from, parsed.arrived, datagram) {
                     self.finish_if(len);
                     return (count, false);
                 }
@@ -159,7 +159,7 @@ impl Receiver {
         (count, true)
     }
 
-    /// Goes on to the next message if this one was handed over up to `len`.
+    /// Advances to the next message if `len` bytes of the current one have been delivered.
     fn finish_if(&mut self, len: usize) {
         if self.offset >= len {
             self.message += 1;
@@ -180,7 +180,9 @@ impl Receiver {
             .iovecs
             .iter_mut()
             .zip(&mut *self.headers.messages);
-        for (((buffer, name), control), (iovec, message)) in parts.zip(headers).take(self.wanted) {
+        for (((buffer, name), control), (iovec, message)) in
+            parts.zip(headers).take(self.batch_size)
+        {
             *iovec = libc::iovec {
                 iov_base: buffer.as_mut_ptr().cast(),
                 iov_len: buffer.len(),
@@ -195,20 +197,20 @@ impl Receiver {
             message.msg_hdr.msg_control = control.as_mut_ptr().cast();
             message.msg_hdr.msg_controllen = mem::size_of_val(control) as _;
         }
-        // SAFETY: every pointer above is into a buffer of `self` that outlives the call and is not
-        // touched meanwhile; the lengths are theirs.
+        // SAFETY: all header pointers and lengths describe buffers in `self`, which is exclusively
+        // borrowed during the call.
         let received = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),
                 self.headers.messages.as_mut_ptr(),
-                self.wanted as libc::c_uint,
+                self.batch_size as libc::c_uint,
                 libc::MSG_DONTWAIT as _,
                 std::ptr::null_mut(),
             )
         };
         self.filled = usize::try_from(received).map_err(|_| io::Error::last_os_error())?;
-        self.is_drained = self.filled < self.wanted;
-        self.wanted = if self.filled < MESSAGES_FEW {
+        self.is_drained = self.filled < self.batch_size;
+        self.batch_size = if self.filled < MESSAGES_FEW {
             MESSAGES_FEW
         } else {
             MESSAGES
@@ -217,19 +219,21 @@ impl Receiver {
     }
 }
 
-/// The sender of a message.
+/// Converts the source address of a message. Returns `None` for a non-IP family.
 #[expect(unsafe_code, reason = "an address is a C union by its family")]
 fn address(name: &libc::sockaddr_storage) -> Option<SocketAddr> {
     let pointer = std::ptr::from_ref(name);
     match libc::c_int::from(name.ss_family) {
         libc::AF_INET => {
-            // SAFETY: the family says that the storage, which is larger and aligned for all, is this.
+            // SAFETY: the family is `AF_INET`, and `sockaddr_storage` has the size and alignment
+            // for any address.
             let v4 = unsafe { &*pointer.cast::<libc::sockaddr_in>() };
             let ip = u32::from_be(v4.sin_addr.s_addr).into();
             Some(SocketAddrV4::new(ip, u16::from_be(v4.sin_port)).into())
         }
         libc::AF_INET6 => {
-            // SAFETY: as above.
+            // SAFETY: the family is `AF_INET6`, and `sockaddr_storage` has the size and alignment
+            // for any address.
             let v6 = unsafe { &*pointer.cast::<libc::sockaddr_in6>() };
             let (ip, port) = (v6.sin6_addr.s6_addr.into(), u16::from_be(v6.sin6_port));
             let address = SocketAddrV6::new(ip, port, v6.sin6_flowinfo, v6.sin6_scope_id);
@@ -239,21 +243,21 @@ fn address(name: &libc::sockaddr_storage) -> Option<SocketAddr> {
     }
 }
 
-/// What a message's control data says.
+/// The parsed control data (`cmsg`) of a received message.
 #[derive(Default)]
-struct Told {
-    /// Bytes of each datagram of a joined message, the last of which may have fewer.
+struct ControlData {
+    /// GRO segment size. The last datagram of the message may be shorter.
     segment_bytes: Option<usize>,
     arrived: Option<SystemTime>,
 }
 
-impl Told {
+impl ControlData {
     #[expect(unsafe_code, reason = "control data is a C list")]
     fn of(header: &libc::msghdr, control: &[u64; CONTROL_WORDS]) -> Self {
         debug_assert_eq!(header.msg_control.cast_const(), control.as_ptr().cast());
-        let mut told = Self::default();
-        // SAFETY: the kernel filled the control data that `header` points to and set its length; the
-        // macros stay within it, and level and type say what each entry holds.
+        let mut parsed = Self::default();
+        // SAFETY: the kernel wrote the control data and its length. The `CMSG` macros stay in
+        // bounds, and level and type determine each payload type.
         unsafe {
             let mut entry = libc::CMSG_FIRSTHDR(header);
             while !entry.is_null() {
@@ -261,17 +265,17 @@ impl Told {
                 match ((*entry).cmsg_level, (*entry).cmsg_type) {
                     (libc::SOL_UDP, libc::UDP_GRO) => {
                         let size = data.cast::<libc::c_int>().read_unaligned();
-                        told.segment_bytes = usize::try_from(size).ok().filter(|size| *size > 0);
+                        parsed.segment_bytes = usize::try_from(size).ok().filter(|size| *size > 0);
                     }
                     (libc::SOL_SOCKET, libc::SCM_TIMESTAMPNS) => {
-                        told.arrived = wall_time(data.cast::<libc::timespec>().read_unaligned());
+                        parsed.arrived = wall_time(data.cast::<libc::timespec>().read_unaligned());
                     }
                     _ => {}
                 }
                 entry = libc::CMSG_NXTHDR(header, entry);
             }
         }
-        told
+        parsed
     }
 }
 

@@ -1,9 +1,8 @@
-//! Datagrams out with `sendmmsg`: many messages in a call and, with GSO, up to 54 datagrams to one
-//! destination in a message that the kernel cuts up late.
+//! Batched send with `sendmmsg`. With GSO, one message holds up to 54 datagrams for one
+//! destination.
 //!
-//! A message is a run of datagrams of one size, of which the last may be shorter. What the kernel
-//! will not cut, for a path without the means or a datagram longer than its MTU, is sent again as
-//! single datagrams, and that destination is not tried again.
+//! The datagrams of a message have equal size, except that the last may be shorter. If the kernel
+//! refuses GSO, they are resent one by one, and GSO is disabled for that destination.
 
 use std::collections::HashSet;
 use std::io;
@@ -16,24 +15,25 @@ use flotilla_media::transmit::{Datagram, TransmitQueue};
 use socket2::SockAddr;
 
 use super::group::Groups;
-use super::{Offload, Sent, mapped, send_single, set_option, wait_for_room};
+use super::{Offload, Sent, mapped, send_single, set_option, wait_writable};
 
-/// Messages in one call.
+/// Maximum messages per `sendmmsg` call.
 const MESSAGES: usize = 128;
-/// Datagrams in one call.
+/// Maximum `iovec` entries per `sendmmsg` call.
 const IOVECS: usize = 1024;
-/// Datagrams in one message: what fits at 1,200 bytes, and below the kernel's 64.
+/// Maximum GSO segments per message. 54 segments of 1,200 bytes fit into a message; the kernel
+/// allows 64.
 const SEGMENTS_MAX: usize = 54;
-/// Bytes in one message: an IPv4 datagram's limit.
+/// Maximum bytes per message: the UDP payload limit of IPv4.
 const MESSAGE_BYTES_MAX: usize = 65_507;
-/// Destinations remembered as unfit for GSO; forgotten together when there are more.
-const UNFIT_MAX: usize = 1024;
-/// So many unfit destinations in a row, with none that was fit, are the socket's fault.
-const UNFIT_IN_A_ROW_MAX: u32 = 8;
+/// Capacity of the set of destinations without GSO. The set is cleared when full.
+const NO_GSO_MAX: usize = 1024;
+/// Number of consecutive GSO failures that disable GSO for the whole socket.
+const GSO_FAILURES_MAX: u32 = 8;
 
-/// Whether the kernel knows GSO.
+/// Returns whether the kernel supports UDP GSO.
 #[expect(unsafe_code, reason = "the standard library has no such option")]
-pub(super) fn knows_gso(socket: &UdpSocket) -> bool {
+pub(super) fn supports_gso(socket: &UdpSocket) -> bool {
     let mut value: libc::c_int = 0;
     let mut len = mem::size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: `value` and `len` are live, and `len` is the length of `value`.
@@ -49,20 +49,20 @@ pub(super) fn knows_gso(socket: &UdpSocket) -> bool {
     result == 0
 }
 
-/// Has the kernel send every datagram whole, with a length that it does not compare with what it has learnt of the
-/// path. Then it need not choose an identifier for fragments, which took a tenth of the time of a call. What
-/// does not fit the path is lost; browsers keep media below 1,200 bytes because that fits every path.
-/// Where the option is refused, all works as before.
+/// Sets the don't-fragment bit and ignores the path MTU, where the kernel supports that.
+///
+/// The kernel then generates no IP fragment ID, which saves a tenth of the send time. Oversized
+/// datagrams are lost, but browsers keep media packets below 1,200 bytes.
 pub(super) fn never_fragment(socket: &impl AsRawFd, is_ipv6: bool) {
     let ipv4 = (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER);
-    // An IPv6 socket has both: it may send to IPv4 addresses.
+    // An IPv6 socket needs both options, because it can send to IPv4-mapped addresses.
     let ipv6 = (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER);
     for (level, option) in [Some(ipv4), is_ipv6.then_some(ipv6)].into_iter().flatten() {
         let _ = set_option(socket, level, option, &libc::IP_PMTUDISC_PROBE);
     }
 }
 
-/// Groups and sends.
+/// Groups datagrams by destination and sends them in batches.
 pub(super) struct Sender {
     is_ipv6: bool,
     segments: bool,
@@ -70,34 +70,34 @@ pub(super) struct Sender {
     single: bool,
     groups: Groups,
     messages: Vec<Message>,
-    iovecs: Vec<Piece>,
-    kernel: Kernel,
-    unfit: HashSet<SocketAddr>,
-    unfit_in_a_row: u32,
+    iovecs: Vec<ByteRange>,
+    buffers: SendBuffers,
+    no_gso: HashSet<SocketAddr>,
+    gso_failures: u32,
 }
 
-/// Datagrams to one destination that go as one message.
+/// Datagrams for one destination that are sent as one GSO message.
 #[derive(Clone, Copy)]
 struct Message {
     to: SocketAddr,
-    /// Its first datagram in the queue; the others are behind it in the chain.
+    /// Queue index of the first datagram. `Groups::next` yields the others.
     first: usize,
     datagrams: usize,
-    /// Length of each but the last.
+    /// GSO segment size. The last datagram may be shorter.
     size: u16,
-    /// Its pieces.
-    pieces: (usize, usize),
+    /// The message's index range in `Sender::iovecs`.
+    ranges: (usize, usize),
 }
 
-/// A part of the queue's bytes.
+/// A byte range in the transmit queue's buffer.
 #[derive(Clone, Copy)]
-struct Piece {
+struct ByteRange {
     start: usize,
     len: usize,
 }
 
-/// The kernel's view; filled in anew for each call.
-struct Kernel {
+/// The arguments of `sendmmsg`, rebuilt for each call.
+struct SendBuffers {
     headers: Box<[libc::mmsghdr]>,
     names: Vec<SockAddr>,
     iovecs: Vec<libc::iovec>,
@@ -105,10 +105,10 @@ struct Kernel {
 }
 
 #[expect(unsafe_code, reason = "the pointers are only used within a call")]
-// SAFETY: the pointers are written and used within `Kernel::send`, by the thread that runs it.
-unsafe impl Send for Kernel {}
+// SAFETY: the pointers are written and used within `SendBuffers::send`, by the thread that runs it.
+unsafe impl Send for SendBuffers {}
 
-/// Control data with a segment size.
+/// A `UDP_SEGMENT` control message.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Control {
@@ -127,30 +127,30 @@ const fn zeroed<T: Copy>() -> T {
     unsafe { MaybeUninit::<T>::zeroed().assume_init() }
 }
 
-/// What the kernel says of a message that it did not take.
-enum Refusal {
-    /// It cannot cut it.
-    Uncut,
-    /// No room now.
+/// Classification of a `sendmmsg` error.
+enum SendError {
+    /// The kernel cannot segment this message.
+    GsoUnsupported,
+    /// The send buffer is full.
     Full,
-    /// Interrupted; again.
-    Again,
-    /// There is no such call.
+    /// A signal interrupted the call.
+    Interrupted,
+    /// The kernel has no `sendmmsg`.
     NoBatches,
-    /// Not to that destination, or not this.
-    Lost,
+    /// Any other error. The message is dropped.
+    Other,
 }
 
-impl Refusal {
-    fn of(error: &io::Error, is_cut: bool) -> Self {
+impl SendError {
+    fn of(error: &io::Error, uses_gso: bool) -> Self {
         match error.raw_os_error() {
-            Some(libc::EINTR) => Self::Again,
+            Some(libc::EINTR) => Self::Interrupted,
             Some(libc::EAGAIN | libc::ENOBUFS) => Self::Full,
             Some(libc::ENOSYS) => Self::NoBatches,
-            Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE | libc::EOPNOTSUPP) if is_cut => {
-                Self::Uncut
+            Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE | libc::EOPNOTSUPP) if uses_gso => {
+                Self::GsoUnsupported
             }
-            _ => Self::Lost,
+            _ => Self::Other,
         }
     }
 }
@@ -164,14 +164,14 @@ impl Sender {
             groups: Groups::default(),
             messages: Vec::with_capacity(MESSAGES),
             iovecs: Vec::with_capacity(IOVECS),
-            kernel: Kernel {
+            buffers: SendBuffers {
                 headers: vec![zeroed(); MESSAGES].into(),
                 names: Vec::with_capacity(MESSAGES),
                 iovecs: Vec::with_capacity(IOVECS),
                 controls: vec![zeroed(); MESSAGES].into(),
             },
-            unfit: HashSet::new(),
-            unfit_in_a_row: 0,
+            no_gso: HashSet::new(),
+            gso_failures: 0,
         }
     }
 
@@ -188,10 +188,10 @@ impl Sender {
         socket: &UdpSocket,
         local: Local,
         queue: &TransmitQueue,
-        may: &dyn Fn() -> bool,
+        may_send: &dyn Fn() -> bool,
     ) -> Sent {
         if self.single {
-            return send_single(socket, local, queue, may);
+            return send_single(socket, local, queue, may_send);
         }
         let mut report = Sent::default();
         let datagrams = queue.datagrams();
@@ -200,30 +200,31 @@ impl Sender {
         let groups_here = groups.groups().iter();
         for group in groups_here.filter(|group| group.to.kind == PathKind::Udp(local)) {
             let to = group.to.remote();
-            let cuts = self.segments && !self.unfit.contains(&to);
+            let use_gso = self.segments && !self.no_gso.contains(&to);
             let mut at = Some(group.first);
             while let Some(first) = at {
-                at = self.add_message(to, first, cuts, datagrams, &groups);
+                at = self.add_message(to, first, use_gso, datagrams, &groups);
                 if self.messages.len() == MESSAGES || self.iovecs.len() + SEGMENTS_MAX > IOVECS {
-                    self.flush(socket, queue, &groups, &mut report, may);
+                    self.flush(socket, queue, &groups, &mut report, may_send);
                 }
             }
         }
-        self.flush(socket, queue, &groups, &mut report, may);
+        self.flush(socket, queue, &groups, &mut report, may_send);
         self.groups = groups;
         report
     }
 
-    /// Makes a message of as many datagrams from `first` on as go in one; where to go on.
+    /// Builds one message, starting at datagram `first`. Returns the index of the first datagram
+    /// that did not fit.
     fn add_message(
         &mut self,
         to: SocketAddr,
         first: usize,
-        cuts: bool,
+        use_gso: bool,
         datagrams: &[Datagram],
         groups: &Groups,
     ) -> Option<usize> {
-        let pieces_from = self.iovecs.len();
+        let first_range = self.iovecs.len();
         let size = datagrams[first].len;
         let (mut count, mut bytes) = (0, 0);
         let mut at = Some(first);
@@ -232,10 +233,10 @@ impl Sender {
             let len = usize::from(datagram.len);
             let fits =
                 count < SEGMENTS_MAX && datagram.len <= size && bytes + len <= MESSAGE_BYTES_MAX;
-            if count > 0 && !(cuts && fits) {
+            if count > 0 && !(use_gso && fits) {
                 break;
             }
-            self.add_piece(pieces_from, datagram.start as usize, len);
+            self.add_range(first_range, datagram.start as usize, len);
             count += 1;
             bytes += len;
             at = groups.next(index);
@@ -248,13 +249,14 @@ impl Sender {
             first,
             datagrams: count,
             size,
-            pieces: (pieces_from, self.iovecs.len()),
+            ranges: (first_range, self.iovecs.len()),
         });
         at
     }
 
-    /// Adds bytes to the message whose pieces begin at `from`, to its last piece if they follow it.
-    fn add_piece(&mut self, from: usize, start: usize, len: usize) {
+    /// Appends a byte range to the message whose ranges start at index `from`. Adjacent ranges are
+    /// merged.
+    fn add_range(&mut self, from: usize, start: usize, len: usize) {
         if self.iovecs.len() > from
             && let Some(last) = self.iovecs.last_mut()
             && last.start + last.len == start
@@ -262,32 +264,32 @@ impl Sender {
             last.len += len;
             return;
         }
-        self.iovecs.push(Piece { start, len });
+        self.iovecs.push(ByteRange { start, len });
     }
 
-    /// Sends the messages made so far.
+    /// Sends all pending messages.
     fn flush(
         &mut self,
         socket: &UdpSocket,
         queue: &TransmitQueue,
         groups: &Groups,
         report: &mut Sent,
-        may: &dyn Fn() -> bool,
+        may_send: &dyn Fn() -> bool,
     ) {
         if !self.messages.is_empty() {
-            self.kernel
+            self.buffers
                 .prepare(&self.messages, &self.iovecs, queue, self.is_ipv6);
         }
         let (mut at, mut waited) = (0, false);
         while let Some(message) = self.messages.get(at).copied() {
-            if !may() {
+            if !may_send() {
                 let left = self.messages[at..].iter();
                 report.dropped += left.map(|message| message.datagrams).sum::<usize>();
                 break;
             }
             report.calls += 1;
-            match self.kernel.send(socket, at, self.messages.len()) {
-                // The kernel says 0 of something that it would have to say an error of.
+            match self.buffers.send(socket, at, self.messages.len()) {
+                // `sendmmsg` should never return 0. Drop the message to guarantee progress.
                 Ok(0) => {
                     report.dropped += message.datagrams;
                     at += 1;
@@ -296,28 +298,28 @@ impl Sender {
                     let taken = &self.messages[at..at + taken];
                     report.sent += taken.iter().map(|message| message.datagrams).sum::<usize>();
                     if taken.iter().any(|message| message.datagrams > 1) {
-                        self.unfit_in_a_row = 0;
+                        self.gso_failures = 0;
                     }
                     at += taken.len();
                     waited = false;
                 }
-                Err(error) => match Refusal::of(&error, message.datagrams > 1) {
-                    Refusal::Again => {}
-                    Refusal::Full if !waited => {
+                Err(error) => match SendError::of(&error, message.datagrams > 1) {
+                    SendError::Interrupted => {}
+                    SendError::Full if !waited => {
                         waited = true;
-                        wait_for_room(socket);
+                        wait_writable(socket);
                     }
-                    Refusal::Uncut => {
-                        self.note_unfit(message.to);
-                        self.send_uncut(socket, queue, groups, message, report);
+                    SendError::GsoUnsupported => {
+                        self.record_gso_failure(message.to);
+                        self.send_without_gso(socket, queue, groups, message, report);
                         at += 1;
                     }
-                    Refusal::NoBatches => {
+                    SendError::NoBatches => {
                         self.single = true;
-                        self.send_uncut(socket, queue, groups, message, report);
+                        self.send_without_gso(socket, queue, groups, message, report);
                         at += 1;
                     }
-                    Refusal::Full | Refusal::Lost => {
+                    SendError::Full | SendError::Other => {
                         report.dropped += message.datagrams;
                         at += 1;
                     }
@@ -328,20 +330,20 @@ impl Sender {
         self.iovecs.clear();
     }
 
-    fn note_unfit(&mut self, to: SocketAddr) {
-        self.unfit_in_a_row += 1;
-        if self.unfit_in_a_row >= UNFIT_IN_A_ROW_MAX {
+    fn record_gso_failure(&mut self, to: SocketAddr) {
+        self.gso_failures += 1;
+        if self.gso_failures >= GSO_FAILURES_MAX {
             self.segments = false;
-            tracing::info!("the kernel does not cut datagrams for this socket");
+            tracing::info!("GSO disabled for this socket after repeated failures");
         }
-        if self.unfit.len() >= UNFIT_MAX {
-            self.unfit.clear();
+        if self.no_gso.len() >= NO_GSO_MAX {
+            self.no_gso.clear();
         }
-        self.unfit.insert(to);
+        self.no_gso.insert(to);
     }
 
     /// Sends a message's datagrams one by one.
-    fn send_uncut(
+    fn send_without_gso(
         &self,
         socket: &UdpSocket,
         queue: &TransmitQueue,
@@ -365,12 +367,12 @@ impl Sender {
     }
 }
 
-impl Kernel {
-    /// Describes messages to the kernel. No vector grows: they hold a full call's worth.
+impl SendBuffers {
+    /// Builds the `sendmmsg` headers. The vectors are preallocated for a full batch.
     fn prepare(
         &mut self,
         messages: &[Message],
-        pieces: &[Piece],
+        ranges: &[ByteRange],
         queue: &TransmitQueue,
         is_ipv6: bool,
     ) {
@@ -384,20 +386,20 @@ impl Kernel {
                 message.to
             })
         }));
-        self.iovecs.extend(pieces.iter().map(|piece| {
-            let bytes = &arena[piece.start..piece.start + piece.len];
+        self.iovecs.extend(ranges.iter().map(|range| {
+            let bytes = &arena[range.start..range.start + range.len];
             libc::iovec {
                 iov_base: bytes.as_ptr().cast_mut().cast(),
                 iov_len: bytes.len(),
             }
         }));
-        let kernel = self
+        let buffers = self
             .headers
             .iter_mut()
             .zip(&mut *self.controls)
             .zip(&self.names);
-        for (message, ((header, control), name)) in messages.iter().zip(kernel) {
-            let iovecs = &mut self.iovecs[message.pieces.0..message.pieces.1];
+        for (message, ((header, control), name)) in messages.iter().zip(buffers) {
+            let iovecs = &mut self.iovecs[message.ranges.0..message.ranges.1];
             header.msg_len = 0;
             header.msg_hdr = zeroed();
             header.msg_hdr.msg_name = name.as_ptr().cast_mut().cast();
@@ -412,16 +414,15 @@ impl Kernel {
         }
     }
 
-    /// Sends the prepared messages `from..to`; how many the kernel took.
+    /// Sends the prepared messages `from..to`. Returns how many the kernel accepted.
     #[expect(
         unsafe_code,
         reason = "the standard library sends one message per call"
     )]
     fn send(&mut self, socket: &UdpSocket, from: usize, to: usize) -> io::Result<usize> {
         let headers = &mut self.headers[from..to];
-        // SAFETY: `prepare` pointed the headers to the names, pieces and control data of `self`, which
-        // did not change since, and to the queue's bytes, which the caller still borrows. The kernel
-        // only reads them.
+        // SAFETY: `prepare` pointed the headers at buffers of `self`, which have not changed, and
+        // at the queue, which the caller still borrows. The kernel only reads these buffers.
         let taken = unsafe {
             libc::sendmmsg(
                 socket.as_raw_fd(),
@@ -453,11 +454,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_data_has_the_layout_of_the_kernel() {
+    fn control_struct_matches_the_cmsg_layout() {
         let control = Control::new(1200);
-        // The macros are plain arithmetic.
         #[expect(unsafe_code, reason = "the macros are unsafe functions")]
-        // SAFETY: they only compute.
+        // SAFETY: these macros only do arithmetic.
         let (len, space) = unsafe { (libc::CMSG_LEN(2), libc::CMSG_SPACE(2)) };
         assert_eq!(control.header.cmsg_len as u32, len);
         assert_eq!(mem::size_of::<Control>() as u32, space);
@@ -467,7 +467,8 @@ mod tests {
         );
     }
 
-    /// Sizes of the messages that datagrams of these sizes to one destination make.
+    /// Batches datagrams of the given sizes for one destination. Returns the datagram count of each
+    /// message.
     fn runs(sizes: &[usize]) -> Vec<usize> {
         let mut queue = TransmitQueue::new(256);
         let to = SocketAddr::from(([127, 0, 0, 1], 9));
@@ -489,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_runs_of_one_size_with_a_shorter_end() {
+    fn gso_segments_have_equal_size_except_the_last() {
         assert_eq!(runs(&[100, 100, 100]), [3]);
         assert_eq!(runs(&[100, 100, 50, 50, 50, 60]), [3, 2, 1]);
         assert_eq!(runs(&[50, 100, 100, 20, 100]), [1, 3, 1]);

@@ -1,8 +1,8 @@
-//! Has the kernel sort a port's datagrams into two sockets: routine receiver reports, and all others.
+//! Steers routine RTCP receiver reports to a second socket on the same port.
 //!
-//! The sockets form an `SO_REUSEPORT` group, and a classic BPF program picks one for each datagram
-//! (socket(7)). That needs no privilege. SRTCP leaves only the first header in the clear (RFC 3711 §3.4),
-//! so the program judges what follows a report by its length.
+//! The sockets form an `SO_REUSEPORT` group, and a classic BPF program picks one per datagram
+//! (socket(7)). That needs no privilege. SRTCP encrypts everything after the first header (RFC 3711
+//! §3.4), so the program classifies compound packets by length.
 
 use std::io;
 use std::net::UdpSocket;
@@ -15,21 +15,23 @@ use socket2::{SockRef, Socket};
 
 use super::set_option;
 
-/// The version and the packet type in the first two bytes of RTCP (RFC 3550 §6.4.2).
+/// Mask for the version and packet type in the first two bytes of RTCP (RFC 3550 §6.4.2).
 const VERSION_AND_TYPE: u32 = 0xc0ff;
 const RECEIVER_REPORT: u32 = 0x8000 | 201;
-/// The length field of a report with 31 blocks. Longer datagrams would fill the buffer between two reads.
+/// RTCP length field of a report with the maximum of 31 blocks. Longer datagrams could fill the
+/// report socket's buffer.
 const WORDS_MAX: u32 = 1 + 31 * 6;
-/// Bytes behind a routine report: nothing, or a bandwidth estimate (REMB) for one or two streams.
-/// A PLI has 12 and a FIR 20. A NACK has 12, and 4 for each entry, so one of three or four entries looks routine.
+/// Bytes that may follow a routine report: none, or a REMB for one or two streams. A PLI has 12
+/// bytes and a FIR 20. A NACK with three or four entries is misclassified as routine.
 const ROUTINE: [u32; 3] = [0, 24, 28];
 /// Bytes of SRTCP's index and tag, with AES-GCM and with HMAC-SHA1.
 const TRAILERS: [u32; 2] = [20, 14];
-/// Places in the group, in the order of binding.
+/// Socket indices in the `SO_REUSEPORT` group, in bind order.
 const MAIN: u32 = 0;
 const REPORTS: u32 = 1;
 
-/// The program sees the datagram's payload. A read beyond its end returns 0, which is [`MAIN`].
+/// Builds the BPF program, which runs on the UDP payload. An out-of-bounds read selects socket 0,
+/// [`MAIN`].
 fn program() -> Vec<sock_filter> {
     // A comparison skips `jt` instructions if it holds, and `jf` if not.
     let jump = |code: u32, k, jt, jf| {
@@ -45,7 +47,7 @@ fn program() -> Vec<sock_filter> {
         step(BPF_LD | BPF_H | BPF_ABS, 2),
         jump(BPF_JMP | BPF_JGT, WORDS_MAX, 0, 1),
         step(BPF_RET, MAIN),
-        // The datagram's bytes less those of the report.
+        // Compute the datagram length minus the report length.
         step(BPF_ALU | BPF_ADD, 1),
         step(BPF_ALU | BPF_MUL, 4),
         step(BPF_MISC | BPF_TAX, 0),
@@ -53,8 +55,8 @@ fn program() -> Vec<sock_filter> {
         step(BPF_ALU | BPF_SUB | BPF_X, 0),
     ];
     for trailer in TRAILERS {
-        for behind in ROUTINE {
-            program.push(jump(BPF_JMP | BPF_JEQ, behind + trailer, 0, 1));
+        for trailing in ROUTINE {
+            program.push(jump(BPF_JMP | BPF_JEQ, trailing + trailer, 0, 1));
             program.push(step(BPF_RET, REPORTS));
         }
     }

@@ -1,4 +1,4 @@
-//! On loopback, with all that the kernel offers and with none of it.
+//! Tests of the UDP socket on loopback, at every offload level.
 
 use flotilla_media::path::Path;
 use std::collections::BTreeMap;
@@ -8,13 +8,14 @@ use super::*;
 
 const ALL: [Offload; 3] = [Offload::Single, Offload::Batches, Offload::Segments];
 
-fn bind(address: &str, most: Offload) -> (Socket, Waker, SocketAddr) {
-    let (socket, waker) = Socket::bind_with(address.parse().expect("address"), most).expect("bind");
+fn bind(address: &str, offload: Offload) -> (Socket, Waker, SocketAddr) {
+    let (socket, waker) =
+        Socket::bind_with(address.parse().expect("address"), offload).expect("bind");
     let address = socket.local_address().expect("bound");
     (socket, waker, address)
 }
 
-/// Everything that arrives within half a second of silence, in order.
+/// Receives until `expected` datagrams have arrived or five seconds have passed.
 fn drain(socket: &mut Socket, expected: usize) -> Vec<(SocketAddr, Vec<u8>)> {
     let mut seen = Vec::new();
     let give_up = Instant::now() + Duration::from_secs(5);
@@ -33,9 +34,9 @@ fn drain(socket: &mut Socket, expected: usize) -> Vec<(SocketAddr, Vec<u8>)> {
 }
 
 #[test]
-fn receives_what_was_sent_and_wakes() {
-    for most in ALL {
-        let (mut left, waker, to) = bind("127.0.0.1:0", most);
+fn wait_returns_on_datagram_wake_up_or_timeout() {
+    for offload in ALL {
+        let (mut left, waker, to) = bind("127.0.0.1:0", offload);
         let right = UdpSocket::bind("127.0.0.1:0").expect("bind");
         right.send_to(b"hello", to).expect("send");
         let seen = drain(&mut left, 1);
@@ -86,15 +87,15 @@ fn no_wake_up_is_lost() {
 }
 
 #[test]
-fn queues_arrive_whole_and_in_order_per_destination() {
-    for most in ALL {
-        let (mut sender, _, from) = bind("127.0.0.1:0", most);
-        let mut receivers: Vec<_> = (0..5).map(|_| bind("127.0.0.1:0", most)).collect();
+fn queued_datagrams_arrive_intact_and_in_order_per_destination() {
+    for offload in ALL {
+        let (mut sender, _, from) = bind("127.0.0.1:0", offload);
+        let mut receivers: Vec<_> = (0..5).map(|_| bind("127.0.0.1:0", offload)).collect();
         let mut queue = TransmitQueue::new(1024);
         let mut sent: BTreeMap<SocketAddr, Vec<Vec<u8>>> = BTreeMap::new();
         for index in 0..500_usize {
             let (_, _, to) = &receivers[index * 7 % 5];
-            // Runs of one size, broken by shorter and longer ones, as media is.
+            // Mimic media traffic: runs of full-size packets with a few short ones between them.
             let len = if index % 23 < 20 {
                 1200
             } else {
@@ -105,7 +106,7 @@ fn queues_arrive_whole_and_in_order_per_destination() {
             sent.entry(*to).or_default().push(bytes);
         }
         let report = sender.send(&queue);
-        assert_eq!((report.sent, report.dropped), (500, 0), "{most:?}");
+        assert_eq!((report.sent, report.dropped), (500, 0), "{offload:?}");
         match sender.offload() {
             Offload::Single => assert_eq!(report.calls, 500),
             Offload::Batches => assert!(report.calls < 10, "{}", report.calls),
@@ -115,16 +116,19 @@ fn queues_arrive_whole_and_in_order_per_destination() {
             let expected = &sent[address];
             let seen = drain(receiver, expected.len());
             assert!(seen.iter().all(|(source, _)| *source == from));
-            assert!(seen.iter().map(|(_, bytes)| bytes).eq(expected), "{most:?}");
+            assert!(
+                seen.iter().map(|(_, bytes)| bytes).eq(expected),
+                "{offload:?}"
+            );
         }
     }
 }
 
 #[test]
-fn a_receiver_that_has_enough_gets_the_rest_later() {
-    for most in ALL {
-        let (mut sender, _, _) = bind("127.0.0.1:0", most);
-        let (mut receiver, _, to) = bind("127.0.0.1:0", most);
+fn receive_resumes_after_the_handler_stops_early() {
+    for offload in ALL {
+        let (mut sender, _, _) = bind("127.0.0.1:0", offload);
+        let (mut receiver, _, to) = bind("127.0.0.1:0", offload);
         let mut queue = TransmitQueue::new(256);
         for index in 0..100_u8 {
             assert!(queue.push(to, &[index; 300]));
@@ -133,7 +137,7 @@ fn a_receiver_that_has_enough_gets_the_rest_later() {
         let mut seen = Vec::new();
         let started = Instant::now();
         while seen.len() < 100 {
-            // Waiting does not sleep over datagrams that are kept here.
+            // `wait` must return immediately while datagrams are buffered.
             receiver
                 .wait(&[], Some(Duration::from_secs(10)))
                 .expect("wait");
@@ -151,13 +155,14 @@ fn a_receiver_that_has_enough_gets_the_rest_later() {
 }
 
 #[test]
-fn a_dual_socket_speaks_ipv4() {
-    for most in ALL {
-        let Ok((mut dual, _)) = Socket::bind_with("[::]:0".parse().expect("address"), most) else {
+fn dual_stack_socket_sends_and_receives_ipv4() {
+    for offload in ALL {
+        let Ok((mut dual, _)) = Socket::bind_with("[::]:0".parse().expect("address"), offload)
+        else {
             return; // no IPv6 here
         };
         let port = dual.local_address().expect("bound").port();
-        let (mut v4, _, v4_address) = bind("127.0.0.1:0", most);
+        let (mut v4, _, v4_address) = bind("127.0.0.1:0", offload);
         let mut queue = TransmitQueue::new(16);
         for _ in 0..4 {
             assert!(queue.push(SocketAddr::from(([127, 0, 0, 1], port)), b"ping"));
@@ -175,19 +180,19 @@ fn a_dual_socket_speaks_ipv4() {
 }
 
 #[test]
-fn an_unreachable_destination_costs_only_its_own_datagrams() {
-    for most in ALL {
-        let (mut sender, _, _) = bind("127.0.0.1:0", most);
-        let (mut receiver, _, to) = bind("127.0.0.1:0", most);
+fn unreachable_destination_does_not_affect_other_datagrams() {
+    for offload in ALL {
+        let (mut sender, _, _) = bind("127.0.0.1:0", offload);
+        let (mut receiver, _, to) = bind("127.0.0.1:0", offload);
         let mut queue = TransmitQueue::new(64);
-        // A socket bound to loopback cannot send elsewhere; port 0 is nobody's.
-        let nobody = SocketAddr::from(([127, 0, 0, 1], 0));
+        // Sending to port 0 always fails.
+        let unreachable = SocketAddr::from(([127, 0, 0, 1], 0));
         for _ in 0..10 {
             assert!(queue.push(to, &[1; 500]));
-            assert!(queue.push(nobody, &[2; 500]));
+            assert!(queue.push(unreachable, &[2; 500]));
         }
         let report = sender.send(&queue);
-        assert_eq!((report.sent, report.dropped), (10, 10), "{most:?}");
+        assert_eq!((report.sent, report.dropped), (10, 10), "{offload:?}");
         assert_eq!(drain(&mut receiver, 10).len(), 10);
         queue.clear();
         assert!(queue.push(to, b"and again"));
@@ -196,58 +201,60 @@ fn an_unreachable_destination_costs_only_its_own_datagrams() {
 }
 
 #[test]
-fn a_taken_port_is_an_error() {
+fn bind_fails_if_the_port_is_in_use() {
     let (_socket, _, address) = bind("127.0.0.1:0", Offload::Segments);
     let error = Socket::bind(address).err().expect("taken");
     assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
 }
 
-/// A shard that listens on all addresses and holds one of them for itself: what comes by it is told apart,
-/// and what is marked with it leaves by it.
+/// A wildcard socket and a secondary socket share one port.
 #[test]
-fn an_address_beside_the_main_one_has_a_socket_of_its_own() {
+fn secondary_socket_sends_and_receives_only_for_its_address() {
     let client = std::net::UdpSocket::bind("127.0.0.1:0").expect("binds");
-    let patience = Some(Duration::from_secs(5));
-    client.set_read_timeout(patience).expect("is set");
+    let timeout = Some(Duration::from_secs(5));
+    client.set_read_timeout(timeout).expect("is set");
     let to = client.local_addr().expect("is bound");
     let (mut main, _waker) = Socket::bind(([0, 0, 0, 0], 0).into()).expect("binds");
     let port = main.local_address().expect("is bound").port();
     let address = SocketAddr::from(([127, 0, 0, 9], port));
-    assert!(Socket::bind_beside(address, 3).is_err(), "it has the port");
-    main.allow_beside().expect("is allowed");
-    let mut beside = vec![Socket::bind_beside(address, 3).expect("binds")];
+    assert!(
+        Socket::bind_secondary(address, 3).is_err(),
+        "it has the port"
+    );
+    main.allow_secondary().expect("is allowed");
+    let mut secondary = vec![Socket::bind_secondary(address, 3).expect("binds")];
     assert!(
         Socket::bind(([127, 0, 0, 9], port).into()).is_err(),
-        "nobody else gets in"
+        "another node cannot bind the port"
     );
 
     client
         .send_to(b"main", ("127.0.0.1", port))
         .expect("is sent");
     client.send_to(b"beside", address).expect("is sent");
-    let mut heard = Vec::new();
-    while heard.len() < 2 {
-        main.wait(&beside, patience).expect("waits");
-        for socket in std::iter::once(&mut main).chain(&mut beside) {
+    let mut seen = Vec::new();
+    while seen.len() < 2 {
+        main.wait(&secondary, timeout).expect("waits");
+        for socket in std::iter::once(&mut main).chain(&mut secondary) {
             let local = socket.local();
             let received = socket.receive(|from, bytes| {
-                heard.push((local, from, bytes.to_vec()));
+                seen.push((local, from, bytes.to_vec()));
                 true
             });
             received.expect("receives");
         }
     }
-    heard.sort();
+    seen.sort();
     assert_eq!(
-        heard,
+        seen,
         [(0, to, b"main".to_vec()), (3, to, b"beside".to_vec())]
     );
 
     let mut queue = TransmitQueue::new(16);
     queue.push(to, b"one");
     queue.push(Path::new(to, PathKind::Udp(3)), b"two");
-    queue.push(Path::new(to, PathKind::Udp(4)), b"nobody's");
-    let sent = main.send(&queue).sent + beside[0].send(&queue).sent;
+    queue.push(Path::new(to, PathKind::Udp(4)), b"no such socket");
+    let sent = main.send(&queue).sent + secondary[0].send(&queue).sent;
     assert_eq!(sent, 2);
     let mut answers = Vec::new();
     for _ in 0..2 {
@@ -264,16 +271,16 @@ fn an_address_beside_the_main_one_has_a_socket_of_its_own() {
 }
 
 #[test]
-fn what_is_forbidden_in_the_last_moment_stays_here() {
-    for most in ALL {
-        let (mut sender, _, _) = bind("127.0.0.1:0", most);
-        let (mut receiver, _, to) = bind("127.0.0.1:0", most);
+fn send_while_drops_the_batch_when_fenced() {
+    for offload in ALL {
+        let (mut sender, _, _) = bind("127.0.0.1:0", offload);
+        let (mut receiver, _, to) = bind("127.0.0.1:0", offload);
         let mut queue = TransmitQueue::new(16);
         for index in 0..10_u8 {
             assert!(queue.push(to, &[index; 300]));
         }
         let report = sender.send_while(&queue, &|| false);
-        assert_eq!((report.sent, report.dropped), (0, 10), "{most:?}");
+        assert_eq!((report.sent, report.dropped), (0, 10), "{offload:?}");
         assert_eq!(sender.send(&queue).sent, 10, "nothing is left over");
         assert_eq!(drain(&mut receiver, 10).len(), 10);
     }
@@ -281,14 +288,14 @@ fn what_is_forbidden_in_the_last_moment_stays_here() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn routine_reports_go_to_their_own_socket_and_all_else_stays() {
-    // An RTCP packet of so many words less one, and more bytes.
-    let packet = |first: u8, kind: u8, words: u8, behind: usize| {
+fn only_routine_receiver_reports_reach_the_report_socket() {
+    // Builds an RTCP packet with length field `words`, followed by `trailing` bytes.
+    let packet = |first: u8, kind: u8, words: u8, trailing: usize| {
         let mut bytes = vec![first, kind, 0, words];
-        bytes.resize((usize::from(words) + 1) * 4 + behind, 0);
+        bytes.resize((usize::from(words) + 1) * 4 + trailing, 0);
         bytes
     };
-    // The lengths with REMB, and with a NACK before it, are those of the Python SDK.
+    // The lengths of compound packets with REMB match those that the Python SDK sends.
     let reports = [
         packet(0x81, 201, 7, 20),
         packet(0x80, 201, 1, 14),
@@ -300,7 +307,7 @@ fn routine_reports_go_to_their_own_socket_and_all_else_stays() {
         packet(0x82, 201, 13, 64),
         packet(0x81, 201, 7, 36),
         packet(0x81, 201, 7, 32),
-        // Too long, and shorter than it says.
+        // An oversized report and a truncated report.
         packet(0x9f, 201, 200, 20),
         vec![0x81, 201, 0, 7],
         // A sender report, a NACK, RTP and another protocol.
@@ -320,16 +327,17 @@ fn routine_reports_go_to_their_own_socket_and_all_else_stays() {
         }
         let (mut main, _, bound) = bind(address, Offload::Segments);
         if is_shared {
-            main.allow_beside().expect("allowed");
+            main.allow_secondary().expect("allowed");
         }
         let mut second = main.divert_reports().expect("a second socket");
         if is_shared {
             let further = SocketAddr::from(([127, 0, 0, 2], bound.port()));
-            Socket::bind_beside(further, 1).expect("a further address");
+            Socket::bind_secondary(further, 1).expect("a further address");
         }
         let taken = Socket::bind(bound).err().map(|error| error.kind());
         assert_eq!(taken, Some(io::ErrorKind::AddrInUse));
-        // Without the program the kernel would choose by the sender's port.
+        // Use several clients, because without the BPF program the kernel picks a socket by source
+        // port.
         for _ in 0..8 {
             let client = UdpSocket::bind("127.0.0.1:0").expect("bind");
             for datagram in reports.iter().chain(&others) {

@@ -121,7 +121,9 @@ impl Acceptor {
         if services.proxies.iter().any(|net| net.contains(source))
             && let Some(client) = timeout_at(deadline, proxy::read_header(&mut stream)).await??
         {
-            stream.count_as(client).map_err(|_| Closed::ByLimit)?;
+            stream
+                .set_client_address(client)
+                .map_err(|_| Closed::ByLimit)?;
         }
         let activity = stream.activity().clone();
         let (id, mut unread) = (self.new_id(), Vec::new());

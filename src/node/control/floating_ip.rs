@@ -11,7 +11,7 @@ use flotilla_control::liveness::lease::Lease;
 use flotilla_media::path::Local;
 use flotilla_model::command::Command;
 use flotilla_model::event::Event;
-use flotilla_net::floating_ip::{KEPT, Means};
+use flotilla_net::floating_ip::{ADDRESS_LIFETIME, FloatingIpMethod};
 use flotilla_net::udp::Socket;
 use flotilla_raft::beat::beat;
 use flotilla_raft::{FeedError, Group};
@@ -41,7 +41,7 @@ pub struct Keeping {
     /// Which addresses.
     pub plan: Plan,
     /// How they come here.
-    pub means: Means,
+    pub method: FloatingIpMethod,
     /// The region's group.
     pub group: Group,
     /// Whom clients are served by.
@@ -151,7 +151,7 @@ impl Watcher {
         let Some(local) = sessions.moving.insert(address) else {
             return;
         };
-        let taken = self.keeping.means.take(address, true).await;
+        let taken = self.keeping.method.take(address, true).await;
         let opened = taken.and_then(|()| self.open(address, local));
         let now = Instant::now();
         match opened {
@@ -194,7 +194,7 @@ impl Watcher {
     fn open(&self, address: IpAddr, local: Local) -> anyhow::Result<Vec<Socket>> {
         let shards = self.keeping.sessions.shards.handles().iter();
         let bound = shards.map(|shard| {
-            Socket::bind_beside(SocketAddr::new(address, shard.address.port()), local)
+            Socket::bind_secondary(SocketAddr::new(address, shard.address.port()), local)
         });
         Ok(bound.collect::<std::io::Result<_>>()?)
     }
@@ -207,7 +207,7 @@ impl Watcher {
                 shard.send(Order::Close(local)).await;
             }
         }
-        match self.keeping.means.release(address).await {
+        match self.keeping.method.release(address).await {
             Ok(()) => info!(%address, "an address is given up"),
             Err(error) => warn!(%address, error = format!("{error:#}"), "an address is still here"),
         }
@@ -215,7 +215,7 @@ impl Watcher {
 
     /// Asks again for what is held, and tells the network.
     async fn keep(&mut self, now: Instant) {
-        debug_assert!(KEEP_INTERVAL * 2 < KEPT);
+        debug_assert!(KEEP_INTERVAL * 2 < ADDRESS_LIFETIME);
         if self.lapsed_since.is_some() {
             return;
         }
@@ -227,12 +227,12 @@ impl Watcher {
             if !announces && !is_due {
                 continue;
             }
-            if self.keeping.means.command.is_some() {
+            if self.keeping.method.command.is_some() {
                 continue;
             }
             held.kept_at = now;
             held.announced_at = now;
-            if let Err(error) = self.keeping.means.take(held.address, true).await {
+            if let Err(error) = self.keeping.method.take(held.address, true).await {
                 debug!(address = %held.address, error = format!("{error:#}"), "an address was not kept");
             }
         }

@@ -111,7 +111,7 @@ impl Api<'_> {
             peers,
             per_participant: config.per_participant(),
             open: self.region.open.clone(),
-            places: self.admission.places.clone(),
+            limiter: self.admission.limiter.clone(),
             metrics: self.start.metrics.clone(),
         })
     }

@@ -111,7 +111,7 @@ impl ClientPorts {
 
     fn open_turn(&mut self, turn: &TurnConfig, media: &[IpAddr]) -> anyhow::Result<()> {
         ensure!(
-            !turn.ends_tls() || self.certificates.config_for(Some(&turn.domain)).is_some(),
+            !turn.terminates_tls() || self.certificates.config_for(Some(&turn.domain)).is_some(),
             "turn.domain is `{}`, but neither turn.cert_file nor tls.cert_file has that name",
             turn.domain
         );
@@ -126,7 +126,7 @@ impl ClientPorts {
         ];
         for (key, port, carrier) in streams.into_iter().filter(|(_, port, _)| *port != 0) {
             self.offer(key, (ips, port), |all| {
-                let is_inside = carrier == Carrier::Tls && turn.ends_tls();
+                let is_inside = carrier == Carrier::Tls && turn.terminates_tls();
                 let protocols = if is_inside {
                     &mut all.tls
                 } else {

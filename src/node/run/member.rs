@@ -11,7 +11,7 @@ use flotilla_raft::{Channels, Group, Groups};
 use tokio::sync::{mpsc, oneshot};
 
 use super::membership::Membership;
-use super::{Founding, Start, Tasks, channels, halted, start_group};
+use super::{BootstrapMode, Start, Tasks, channels, halted, start_group};
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::enroll::Doorkeeper;
@@ -45,7 +45,7 @@ impl Member {
     /// Founds, joins or reopens the group. Also returns the messages from other nodes.
     pub(super) async fn join(
         start: &Start,
-        founding: Founding,
+        bootstrap: BootstrapMode,
         port: Port,
         tasks: &mut Tasks,
     ) -> anyhow::Result<(Self, mpsc::Receiver<Inbound>)> {
@@ -70,7 +70,7 @@ impl Member {
             data: &data,
             group: &group,
         };
-        let joined = member.prepare(founding).await?;
+        let joined = member.prepare(bootstrap).await?;
         let certificate = Certificate::from_pem(&joined.certificate)
             .context("the cluster's DTLS certificate (dtls.pem in the data folder)")?;
 

@@ -13,7 +13,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tracing::{debug, info};
 
-use super::{Founding, SEEDS_MAX, SEEDS_RETRY};
+use super::{BootstrapMode, SEEDS_MAX, SEEDS_RETRY};
 use crate::data_dir::DataDir;
 use crate::mesh::enroll::{self, EnrollError, Enrolled};
 use crate::mesh::proto::EnrollRequest;
@@ -44,9 +44,9 @@ pub(super) struct Joined {
 
 impl Membership<'_> {
     /// Founds a cluster, or finds the one to join, or recognises that it is in one.
-    pub(super) async fn prepare(&self, founding: Founding) -> anyhow::Result<Joined> {
+    pub(super) async fn prepare(&self, bootstrap: BootstrapMode) -> anyhow::Result<Joined> {
         let certificate = self.data.certificate()?;
-        if !self.group.is_initialized() && founding == Founding::IfNew {
+        if !self.group.is_initialized() && bootstrap == BootstrapMode::IfNew {
             self.group.bootstrap().await?;
             info!("founded a cluster");
         }

@@ -9,8 +9,8 @@ use axum::Router;
 use flotilla_config::{Config, Connectivity, NodeLimits, TurnConfig};
 use flotilla_media::path::FIXED;
 use flotilla_net::memory::Budget;
-use flotilla_net::tcp::limiter::{Bounds, Places};
-use flotilla_net::tcp::{Port, PortMetrics, Shares, raise_handles};
+use flotilla_net::tcp::limiter::{ConnectionLimiter, ConnectionLimits};
+use flotilla_net::tcp::{Port, PortMetrics, PortQuotas, raise_fd_limit};
 use flotilla_net::udp::{Socket, Waker};
 use tokio::net::TcpListener;
 use tracing::info;
@@ -42,11 +42,11 @@ impl Ports {
             let (socket, waker) =
                 Socket::bind(address).with_context(|| taken("UDP", "rtc.udp_port", address))?;
             if config.floating.is_some() || !further.is_empty() {
-                socket.allow_beside()?;
+                socket.allow_secondary()?;
             }
             for (ip, local) in further.iter().zip(FIXED) {
                 let address = SocketAddr::new(*ip, socket.local_address()?.port());
-                let further = Socket::bind_beside(address, local);
+                let further = Socket::bind_secondary(address, local);
                 beside.push((
                     shard,
                     further.with_context(|| taken("UDP", "rtc.udp_port", address))?,
@@ -107,9 +107,9 @@ pub(super) struct Admission {
     /// For requests that are being received.
     pub(super) memory: Budget,
     limits: NodeLimits,
-    shares: Shares,
+    quotas: PortQuotas,
     /// Shared by all ports for clients.
-    pub(super) places: Places,
+    pub(super) limiter: ConnectionLimiter,
     metrics: Arc<PortMetrics>,
 }
 
@@ -119,31 +119,31 @@ impl Admission {
         let limits = config.limit.clone();
         let Connectivity { proxies, turn, .. } = &config.connectivity;
         let turn_proxies = turn.as_ref().map_or(&[][..], TurnConfig::proxies);
-        let shares = Shares::of(raise_handles(), limits.max_connections);
+        let quotas = PortQuotas::of(raise_fd_limit(), limits.max_connections);
         info!(
-            http = shares.http,
-            cluster = shares.cluster,
-            admin = shares.admin,
-            metrics = shares.metrics,
+            http = quotas.http,
+            cluster = quotas.cluster,
+            admin = quotas.admin,
+            metrics = quotas.metrics,
             "most TCP connections"
         );
         Self {
             memory: Budget::new(limits.max_request_memory),
-            places: Places::new(Bounds {
-                connections: shares.http,
+            limiter: ConnectionLimiter::new(ConnectionLimits {
+                connections: quotas.http,
                 per_address: limits.max_connections_per_address,
                 proxies: [&limits.proxy_addresses[..], proxies, turn_proxies].concat(),
             }),
             limits,
-            shares,
+            quotas,
             metrics: metrics.for_ports(),
         }
     }
 
     pub(super) fn grpc(&self, name: &'static str, listener: TcpListener) -> Port {
         let connections = match name {
-            "cluster" => self.shares.cluster,
-            _ => self.shares.admin,
+            "cluster" => self.quotas.cluster,
+            _ => self.quotas.admin,
         };
         Port::grpc(
             listener,
@@ -155,7 +155,7 @@ impl Admission {
     }
 
     pub(super) fn for_clients(&self, listener: TcpListener) -> Port {
-        self.http(listener, "http", self.places.clone())
+        self.http(listener, "http", self.limiter.clone())
     }
 
     pub(super) fn serve_metrics(
@@ -163,22 +163,22 @@ impl Admission {
         listener: TcpListener,
         router: Router,
     ) -> impl Future<Output = anyhow::Result<()>> + use<> {
-        let places = Places::new(Bounds {
-            connections: self.shares.metrics,
-            per_address: self.shares.metrics.div_ceil(2),
+        let limiter = ConnectionLimiter::new(ConnectionLimits {
+            connections: self.quotas.metrics,
+            per_address: self.quotas.metrics.div_ceil(2),
             proxies: Vec::new(),
         });
-        let port = self.http(listener, "metrics", places);
+        let port = self.http(listener, "metrics", limiter);
         let headers_max = self.limits.request_timeout;
         async move { match api::serve(port, router, headers_max).await {} }
     }
 
-    fn http(&self, listener: TcpListener, name: &'static str, places: Places) -> Port {
+    fn http(&self, listener: TcpListener, name: &'static str, limiter: ConnectionLimiter) -> Port {
         let (memory, metrics) = (self.memory.clone(), self.metrics.clone());
         Port::http(
             listener,
             name,
-            places,
+            limiter,
             memory,
             self.limits.timeouts(),
             metrics,

@@ -224,7 +224,7 @@ impl Region {
                     boot: start.boot,
                     own: floating.address,
                 },
-                means: floating.means.clone(),
+                method: floating.method.clone(),
                 group: group(),
                 sessions: sessions.clone(),
                 lease: sessions.shards.lease().clone(),

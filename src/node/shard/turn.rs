@@ -15,7 +15,7 @@ use base64::prelude::{BASE64_URL_SAFE, Engine as _};
 use flotilla_media::path::{Carrier, ConnectionId, Path};
 use flotilla_media::turn::{Authority, TurnError, TurnOutput, TurnSession, User};
 use flotilla_model::id::ParticipantSid;
-use flotilla_net::tcp::limiter::{Place, Places};
+use flotilla_net::tcp::limiter::{ConnectionLimiter, Permit};
 use flotilla_signal::ice_servers::TurnUser;
 use flotilla_signal::token::Keys;
 use tokio::sync::watch;
@@ -44,7 +44,7 @@ pub struct TurnSettings {
     /// Allocations of one participant; 0: no limit.
     pub per_participant: usize,
     /// An allocation over UDP takes a place, as a connection does.
-    pub places: Places,
+    pub limiter: ConnectionLimiter,
     /// Cleared when the node stops. It grants no allocation then.
     pub open: Arc<AtomicBool>,
     /// Counters.
@@ -84,7 +84,7 @@ pub(super) struct Reservation {
     sid: ParticipantSid,
     port: u16,
     heard_at: HeardAt,
-    _place: Option<Place>,
+    _permit: Option<Permit>,
 }
 
 /// One client of the server.
@@ -99,7 +99,7 @@ pub struct TurnClient {
 struct Account {
     server: Arc<TurnServer>,
     /// The client's address, unless its TCP connection has a place already.
-    needs_place: Option<IpAddr>,
+    needs_permit: Option<IpAddr>,
     reservation: Option<Arc<Reservation>>,
 }
 
@@ -146,7 +146,7 @@ impl TurnServer {
             session: TurnSession::new(id, address, carrier, nonce),
             account: Account {
                 server: self.clone(),
-                needs_place: (carrier == Carrier::Udp).then(|| address.ip()),
+                needs_permit: (carrier == Carrier::Udp).then(|| address.ip()),
                 reservation: None,
             },
             shard: None,
@@ -173,7 +173,7 @@ impl TurnServer {
     fn reserve(
         self: &Arc<Self>,
         sid: ParticipantSid,
-        place: Option<Place>,
+        permit: Option<Permit>,
     ) -> Result<Reservation, TurnError> {
         if !self.settings.open.load(Ordering::Relaxed) {
             return Err(TurnError::NoCapacity);
@@ -199,7 +199,7 @@ impl TurnServer {
             sid,
             port,
             heard_at,
-            _place: place,
+            _permit: permit,
         })
     }
 
@@ -235,7 +235,7 @@ impl Authority for Account {
 
     fn allocate(&mut self, name: &str, is_ipv6: Option<bool>) -> Result<SocketAddr, TurnError> {
         let TurnSettings {
-            keys, own, places, ..
+            keys, own, limiter, ..
         } = &self.server.settings;
         // Browsers never ask for IPv6, so a node without IPv4 gives it unasked.
         let fitting = own
@@ -245,12 +245,12 @@ impl Authority for Account {
             fitting.min_by_key(|ip| (self.server.shard_at(**ip, None).is_none(), ip.is_ipv6()));
         let ip = *ip.ok_or(TurnError::UnsupportedFamily)?;
         let user = TurnUser::named(name, keys).ok_or(TurnError::BadCredentials)?;
-        let place = self
-            .needs_place
-            .map(|client| places.enter(client).inspect(Place::keep));
+        let permit = self
+            .needs_permit
+            .map(|client| limiter.acquire(client).inspect(Permit::mark_active));
         let reservation = self
             .server
-            .reserve(user.sid, place.transpose().map_err(|_| TurnError::Quota)?)?;
+            .reserve(user.sid, permit.transpose().map_err(|_| TurnError::Quota)?)?;
         Ok(SocketAddr::new(
             ip,
             self.reservation.insert(Arc::new(reservation)).port,

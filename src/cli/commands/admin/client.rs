@@ -1,4 +1,4 @@
-//! Calls of the admin service, whole lists instead of pages, and errors that name the node.
+//! The admin gRPC client. It collects paginated lists and turns statuses into readable errors.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,18 +10,16 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-/// Longest wait for a connection.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// Longest wait for an answer: above the service's own deadlines.
-const ANSWER_MAX: Duration = Duration::from_secs(100);
-/// Longest wait for the leader's view in `status`, which is only a supplement.
-const LEADER_MAX: Duration = Duration::from_secs(1);
-/// Largest answer.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Entries asked for at once.
-const PAGE: u32 = 1000;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for unary calls. It exceeds the service's own deadlines.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(100);
+/// Timeout for the optional leader query in `status`.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Number of entries requested per page.
+const PAGE_SIZE: u32 = 1000;
 
-/// Files for TLS.
+/// The client's TLS settings.
 #[derive(Clone, Default)]
 pub(super) struct TlsFiles {
     pub(super) authority: Option<PathBuf>,
@@ -54,7 +52,7 @@ fn read(path: &Path) -> anyhow::Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// A whole list.
+/// The entries of all pages of a list.
 pub(super) struct List<T> {
     pub(super) entries: Vec<T>,
     pub(super) room_version: u64,
@@ -62,17 +60,17 @@ pub(super) struct List<T> {
 }
 
 /// One page of a list.
-struct Part<T> {
+struct ListPage<T> {
     entries: Vec<T>,
-    /// Empty with the last page.
+    /// Empty on the last page.
     next_page_token: String,
     room_version: u64,
     position: Option<proto::Position>,
 }
 
-/// All pages of a list of one room, as of the last page.
+/// Fetches all pages of a list. The version and log position come from the last page.
 async fn collect<T>(
-    mut fetch: impl AsyncFnMut(Option<proto::Page>) -> anyhow::Result<Part<T>>,
+    mut fetch: impl AsyncFnMut(Option<proto::Page>) -> anyhow::Result<ListPage<T>>,
 ) -> anyhow::Result<List<T>> {
     let mut entries = Vec::new();
     let mut token = String::new();
@@ -90,15 +88,15 @@ async fn collect<T>(
     }
 }
 
-/// What `status` shows: the asked node's view, its records of the nodes, and what only the leader
-/// knows about the members.
+/// Data for `status`: the queried node's Raft status and node table, plus replication progress from
+/// the leader.
 pub(super) struct StatusView {
     pub(super) status: proto::GetStatusResponse,
     pub(super) nodes: Vec<proto::Node>,
 }
 
 impl StatusView {
-    /// The region's group.
+    /// Returns the status of the region's Raft group.
     pub(super) fn group(&self) -> proto::GroupStatus {
         self.status.groups.first().cloned().unwrap_or_default()
     }
@@ -113,7 +111,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Connects at the first call.
+    /// Creates a client that connects lazily.
     pub(super) fn new(
         address: &str,
         token: Option<&str>,
@@ -126,7 +124,7 @@ impl Client {
             address: address.to_owned(),
             token: token
                 .transpose()
-                .context("--token has characters that no token has")?,
+                .context("--token contains invalid characters")?,
             tls: tls.clone(),
             consistency,
         })
@@ -144,45 +142,47 @@ impl Client {
 
     fn unary<T>(&self, message: T) -> Request<T> {
         let mut request = self.request(message);
-        request.set_timeout(ANSWER_MAX);
+        request.set_timeout(RESPONSE_TIMEOUT);
         request
     }
 
-    fn answer<T>(&self, answer: Result<Response<T>, Status>) -> anyhow::Result<T> {
-        answer
+    fn unpack<T>(&self, response: Result<Response<T>, Status>) -> anyhow::Result<T> {
+        response
             .map(Response::into_inner)
             .map_err(|status| self.explain(&status))
     }
 
-    /// What a status means to whoever typed the command.
+    /// Converts a gRPC status into an error message for the operator.
     pub(super) fn explain(&self, status: &Status) -> anyhow::Error {
         let source = std::error::Error::source(status);
         let unreachable = source.is_some_and(|source| source.is::<tonic::transport::Error>());
         let address = &self.address;
         match status.code() {
             _ if unreachable => anyhow!(
-                "the admin port {address} cannot be reached ({}): does the node run, and is this \
-                 its `admin.bind`? --address names another",
-                innermost(status)
+                "the admin port {address} cannot be reached ({}): check that the node is running and \
+                 that --address matches its `admin.bind`",
+                root_cause(status)
             ),
             Code::Unauthenticated => anyhow!(
                 "{}; give it with --token or FLOTILLA_ADMIN_TOKEN",
                 status.message()
             ),
-            Code::Unimplemented => anyhow!("{address} is no admin port, or of an older version"),
+            Code::Unimplemented => {
+                anyhow!("{address} is not an admin port, or runs an older version")
+            }
             _ => anyhow!("{}", status.message()),
         }
     }
 
     pub(super) async fn status(&mut self) -> anyhow::Result<StatusView> {
         let request = self.unary(proto::GetStatusRequest {});
-        let answer = self.service.get_status(request).await;
-        let mut status = self.answer(answer)?;
+        let response = self.service.get_status(request).await;
+        let mut status = self.unpack(response)?;
         let request = self.unary(proto::ListNodesRequest {
             consistency: proto::Consistency::Stale.into(),
         });
-        let answer = self.service.list_nodes(request).await;
-        let nodes = self.answer(answer)?.nodes;
+        let response = self.service.list_nodes(request).await;
+        let nodes = self.unpack(response)?.nodes;
         if let Some(group) = status.groups.first_mut()
             && group.leader.is_some()
             && group.role() != proto::GroupRole::Leader
@@ -194,8 +194,8 @@ impl Client {
         Ok(StatusView { status, nodes })
     }
 
-    /// Lag is known to the leader alone. Its admin port may be out of reach from here; then it
-    /// stays unknown.
+    /// Fetches replication progress, which only the leader tracks. Returns `None` if the leader's
+    /// admin port is unreachable.
     async fn members_by_leader(&self, leader: &proto::Node) -> Option<Vec<proto::Member>> {
         let scheme = if self.address.starts_with("https://") {
             "https://"
@@ -205,8 +205,8 @@ impl Client {
         let address = format!("{scheme}{}", leader.admin_address);
         let mut service = connect(&address, &self.tls).ok()?;
         let mut request = self.request(proto::GetStatusRequest {});
-        request.set_timeout(LEADER_MAX);
-        let asked = tokio::time::timeout(LEADER_MAX, service.get_status(request));
+        request.set_timeout(LEADER_TIMEOUT);
+        let asked = tokio::time::timeout(LEADER_TIMEOUT, service.get_status(request));
         let status = asked.await.ok()?.ok()?.into_inner();
         let group = status.groups.into_iter().next()?;
         (group.role() == proto::GroupRole::Leader).then_some(group.members)
@@ -216,8 +216,8 @@ impl Client {
         let request = self.unary(proto::ListNodesRequest {
             consistency: self.consistency.into(),
         });
-        let answer = self.service.list_nodes(request).await;
-        self.answer(answer)
+        let response = self.service.list_nodes(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn rooms(
@@ -230,8 +230,8 @@ impl Client {
                 consistency: self.consistency.into(),
                 page: page(token),
             });
-            let answer = self.service.list_rooms(request).await;
-            let part = self.answer(answer)?;
+            let response = self.service.list_rooms(request).await;
+            let part = self.unpack(response)?;
             rooms.extend(part.rooms);
             token = part.next_page_token;
             if token.is_empty() {
@@ -245,8 +245,8 @@ impl Client {
             room: room.to_owned(),
             consistency: self.consistency.into(),
         });
-        let answer = self.service.get_room(request).await;
-        self.answer(answer)
+        let response = self.service.get_room(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn participants(
@@ -259,9 +259,9 @@ impl Client {
                 consistency: self.consistency.into(),
                 page,
             });
-            let answer = self.service.list_participants(request).await;
-            let part = self.answer(answer)?;
-            Ok(Part {
+            let response = self.service.list_participants(request).await;
+            let part = self.unpack(response)?;
+            Ok(ListPage {
                 entries: part.participants,
                 next_page_token: part.next_page_token,
                 room_version: part.room_version,
@@ -278,9 +278,9 @@ impl Client {
                 consistency: self.consistency.into(),
                 page,
             });
-            let answer = self.service.list_tracks(request).await;
-            let part = self.answer(answer)?;
-            Ok(Part {
+            let response = self.service.list_tracks(request).await;
+            let part = self.unpack(response)?;
+            Ok(ListPage {
                 entries: part.tracks,
                 next_page_token: part.next_page_token,
                 room_version: part.room_version,
@@ -297,9 +297,9 @@ impl Client {
                 consistency: self.consistency.into(),
                 page,
             });
-            let answer = self.service.list_routes(request).await;
-            let part = self.answer(answer)?;
-            Ok(Part {
+            let response = self.service.list_routes(request).await;
+            let part = self.unpack(response)?;
+            Ok(ListPage {
                 entries: part.routes,
                 next_page_token: part.next_page_token,
                 room_version: part.room_version,
@@ -314,11 +314,12 @@ impl Client {
         log_index: u64,
     ) -> anyhow::Result<proto::GetStateHashResponse> {
         let request = self.unary(proto::GetStateHashRequest { log_index });
-        let answer = self.service.get_state_hash(request).await;
-        self.answer(answer)
+        let response = self.service.get_state_hash(request).await;
+        self.unpack(response)
     }
 
-    /// A stream; its errors are told apart by the caller.
+    /// Opens a watch stream. Returns the raw status on failure, so that the caller can decide
+    /// whether to retry.
     pub(super) async fn watch(
         &mut self,
         room: &str,
@@ -336,8 +337,8 @@ impl Client {
         purge_log: bool,
     ) -> anyhow::Result<proto::TriggerSnapshotResponse> {
         let request = self.unary(proto::TriggerSnapshotRequest { purge_log });
-        let answer = self.service.trigger_snapshot(request).await;
-        self.answer(answer)
+        let response = self.service.trigger_snapshot(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn transfer_leader(
@@ -345,8 +346,8 @@ impl Client {
         node: u64,
     ) -> anyhow::Result<proto::TransferLeaderResponse> {
         let request = self.unary(proto::TransferLeaderRequest { node });
-        let answer = self.service.transfer_leader(request).await;
-        self.answer(answer)
+        let response = self.service.transfer_leader(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn add_node(
@@ -360,20 +361,20 @@ impl Client {
             cluster_address,
             incarnation,
         });
-        let answer = self.service.add_node(request).await;
-        self.answer(answer)
+        let response = self.service.add_node(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn takeovers(&mut self) -> anyhow::Result<List<proto::Takeover>> {
         collect(async |page| {
             let request = self.unary(proto::ListTakeoversRequest { page });
-            let answer = self.service.list_takeovers(request).await;
-            let answer = self.answer(answer)?;
-            Ok(Part {
-                entries: answer.takeovers,
-                next_page_token: answer.next_page_token,
+            let response = self.service.list_takeovers(request).await;
+            let response = self.unpack(response)?;
+            Ok(ListPage {
+                entries: response.takeovers,
+                next_page_token: response.next_page_token,
                 room_version: 0,
-                position: answer.position,
+                position: response.position,
             })
         })
         .await
@@ -383,8 +384,8 @@ impl Client {
         let request = self.unary(proto::ListRegionsRequest {
             consistency: self.consistency.into(),
         });
-        let answer = self.service.list_regions(request).await;
-        self.answer(answer)
+        let response = self.service.list_regions(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn set_region_status(
@@ -396,8 +397,8 @@ impl Client {
             region: region.to_owned(),
             status: status.into(),
         });
-        let answer = self.service.set_region_status(request).await;
-        self.answer(answer)
+        let response = self.service.set_region_status(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn drain_node(
@@ -405,8 +406,8 @@ impl Client {
         node: u64,
     ) -> anyhow::Result<proto::DrainNodeResponse> {
         let request = self.unary(proto::DrainNodeRequest { node });
-        let answer = self.service.drain_node(request).await;
-        self.answer(answer)
+        let response = self.service.drain_node(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn resume_node(
@@ -414,8 +415,8 @@ impl Client {
         node: u64,
     ) -> anyhow::Result<proto::ResumeNodeResponse> {
         let request = self.unary(proto::ResumeNodeRequest { node });
-        let answer = self.service.resume_node(request).await;
-        self.answer(answer)
+        let response = self.service.resume_node(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn remove_node(
@@ -423,8 +424,8 @@ impl Client {
         node: u64,
     ) -> anyhow::Result<proto::RemoveNodeResponse> {
         let request = self.unary(proto::RemoveNodeRequest { node });
-        let answer = self.service.remove_node(request).await;
-        self.answer(answer)
+        let response = self.service.remove_node(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn close_room(
@@ -434,8 +435,8 @@ impl Client {
         let request = self.unary(proto::CloseRoomRequest {
             room: room.to_owned(),
         });
-        let answer = self.service.close_room(request).await;
-        self.answer(answer)
+        let response = self.service.close_room(request).await;
+        self.unpack(response)
     }
 
     pub(super) async fn remove_participant(
@@ -449,8 +450,8 @@ impl Client {
             identity: identity.to_owned(),
             revoke_tokens,
         });
-        let answer = self.service.remove_participant(request).await;
-        self.answer(answer)
+        let response = self.service.remove_participant(request).await;
+        self.unpack(response)
     }
 }
 
@@ -462,24 +463,27 @@ fn connect(address: &str, tls: &TlsFiles) -> anyhow::Result<AdminClient<Channel>
     let scheme = if encrypted { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{authority}"));
     let mut endpoint = endpoint
-        .with_context(|| format!("{address:?} is no address: it looks like `host:7891`"))?
-        .connect_timeout(CONNECT_MAX)
+        .with_context(|| format!("{address:?} is not a valid address: expected `host:port`"))?
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(Duration::from_secs(10))
         .keep_alive_timeout(Duration::from_secs(10));
     if encrypted {
         endpoint = endpoint.tls_config(tls.config()?)?;
     }
     let service = AdminClient::new(endpoint.connect_lazy());
-    Ok(service.max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(service.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the field is optional")]
 fn page(token: String) -> Option<proto::Page> {
-    Some(proto::Page { size: PAGE, token })
+    Some(proto::Page {
+        size: PAGE_SIZE,
+        token,
+    })
 }
 
-/// The cause at the bottom of an error.
-fn innermost(error: &dyn std::error::Error) -> String {
+/// Returns the message of the last error in the source chain.
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;

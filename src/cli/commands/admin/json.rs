@@ -1,4 +1,4 @@
-//! Answers as JSON, with names instead of numbers where the service has enumerations.
+//! Renders admin responses as JSON. Enum values appear as names.
 
 use flotilla_node::api::admin::proto;
 use flotilla_node::api::admin::proto::event::What;
@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::client::{List, StatusView};
 
-/// `GROUP_ROLE_LEADER` → `leader`.
+/// Shortens a protobuf enum name, for example `GROUP_ROLE_LEADER` to `leader`.
 pub(super) fn name(full: &str, prefix: &str) -> String {
     full.strip_prefix(prefix).unwrap_or(full).to_lowercase()
 }
@@ -60,15 +60,15 @@ pub(super) fn status(view: &StatusView) -> Value {
     })
 }
 
-/// `voter` or `learner`.
+/// Returns `voter` or `learner`.
 pub(super) fn role(member: &proto::Member) -> &'static str {
     if member.voter { "voter" } else { "learner" }
 }
 
-pub(super) fn nodes(answer: &proto::ListNodesResponse) -> Value {
+pub(super) fn nodes(response: &proto::ListNodesResponse) -> Value {
     json!({
-        "nodes": answer.nodes.iter().map(node).collect::<Vec<_>>(),
-        "position": position(answer.position),
+        "nodes": response.nodes.iter().map(node).collect::<Vec<_>>(),
+        "position": position(response.position),
     })
 }
 
@@ -148,8 +148,8 @@ pub(super) fn routes(list: &List<proto::Route>) -> Value {
     })
 }
 
-pub(super) fn regions(answer: &proto::ListRegionsResponse) -> Value {
-    let regions = answer.regions.iter().map(|region| {
+pub(super) fn regions(response: &proto::ListRegionsResponse) -> Value {
+    let regions = response.regions.iter().map(|region| {
         json!({
             "name": region.name,
             "status": region_status(region.status()),
@@ -166,7 +166,7 @@ pub(super) fn regions(answer: &proto::ListRegionsResponse) -> Value {
             "export_lag": region.export_lag,
         })
     });
-    let conflicts = answer.conflicts.iter().map(|conflict| {
+    let conflicts = response.conflicts.iter().map(|conflict| {
         json!({
             "room": conflict.room,
             "setting": conflict.setting,
@@ -177,7 +177,7 @@ pub(super) fn regions(answer: &proto::ListRegionsResponse) -> Value {
     json!({
         "regions": regions.collect::<Vec<_>>(),
         "conflicts": conflicts.collect::<Vec<_>>(),
-        "position": position(answer.position),
+        "position": position(response.position),
     })
 }
 
@@ -185,38 +185,38 @@ pub(super) fn region_status(status: proto::RegionStatus) -> String {
     name(status.as_str_name(), "REGION_STATUS_")
 }
 
-pub(super) fn hash(answer: &proto::GetStateHashResponse) -> Value {
-    let at = answer.position.unwrap_or_default();
+pub(super) fn hash(response: &proto::GetStateHashResponse) -> Value {
+    let at = response.position.unwrap_or_default();
     json!({
         "node": at.node,
         "applied": at.log_index,
         "revision": at.revision,
-        "state_hash": answer.state_hash,
-        "position": position(answer.position),
+        "state_hash": response.state_hash,
+        "position": position(response.position),
     })
 }
 
-pub(super) fn snapshot(answer: &proto::TriggerSnapshotResponse) -> Value {
+pub(super) fn snapshot(response: &proto::TriggerSnapshotResponse) -> Value {
     json!({
-        "snapshot": answer.snapshot.map(|snapshot| snapshot.index),
-        "purged": answer.purged.map(|purged| purged.index),
-        "position": position(answer.position),
+        "snapshot": response.snapshot.map(|snapshot| snapshot.index),
+        "purged": response.purged.map(|purged| purged.index),
+        "position": position(response.position),
     })
 }
 
-pub(super) fn leader(answer: &proto::TransferLeaderResponse) -> Value {
+pub(super) fn leader(response: &proto::TransferLeaderResponse) -> Value {
     json!({
-        "leader": answer.leader,
-        "term": answer.term,
-        "position": position(answer.position),
+        "leader": response.leader,
+        "term": response.term,
+        "position": position(response.position),
     })
 }
 
-pub(super) fn removed(answer: &proto::RemoveNodeResponse) -> Value {
+pub(super) fn removed(response: &proto::RemoveNodeResponse) -> Value {
     json!({
-        "was_member": answer.was_member,
-        "was_registered": answer.was_registered,
-        "position": position(answer.position),
+        "was_member": response.was_member,
+        "was_registered": response.was_registered,
+        "position": position(response.position),
     })
 }
 
@@ -227,7 +227,7 @@ pub(super) fn done(at: Option<proto::Position>, room_version: Option<u64>) -> Va
     })
 }
 
-/// One line of `watch`.
+/// Renders one message of a watch stream.
 pub(super) fn message(message: &Message) -> Value {
     match message {
         Message::Snapshot(snapshot) => json!({
@@ -266,7 +266,7 @@ fn event(event: &proto::Event) -> Value {
     Value::Object(object)
 }
 
-/// The event's name, as in the protocol.
+/// Returns the event's field name in `admin.proto`.
 pub(super) fn kind(what: &What) -> &'static str {
     match what {
         What::NodeChanged(_) => "node_changed",

@@ -1,4 +1,4 @@
-//! Answers as tables for people.
+//! Renders admin responses as text tables.
 
 use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,7 +10,7 @@ use flotilla_node::api::admin::proto::event::What;
 use super::client::StatusView;
 use super::json::{kind, name, region_status, role};
 
-/// Longest text in a cell.
+/// Maximum number of characters in a cell.
 const CELL_MAX: usize = 48;
 
 fn table(header: &[&str]) -> Table {
@@ -21,7 +21,7 @@ fn table(header: &[&str]) -> Table {
 }
 
 fn row(table: &mut Table, cells: Vec<String>) {
-    table.add_row(cells.into_iter().map(|cell| clean(&cell)));
+    table.add_row(cells.into_iter().map(|cell| sanitize(&cell)));
 }
 
 fn print(table: &Table, nothing: &str) -> String {
@@ -32,8 +32,8 @@ fn print(table: &Table, nothing: &str) -> String {
     }
 }
 
-/// Texts come from users: no control characters reach the terminal, and none is endless.
-fn clean(text: &str) -> String {
+/// Replaces control characters and truncates long text, because clients control the content.
+fn sanitize(text: &str) -> String {
     let printable = |c: char| if c.is_control() { '\u{fffd}' } else { c };
     let mut shown: String = text.chars().take(CELL_MAX + 1).map(printable).collect();
     if shown.chars().count() > CELL_MAX {
@@ -44,7 +44,7 @@ fn clean(text: &str) -> String {
     shown
 }
 
-fn known<T: ToString>(value: Option<T>) -> String {
+fn or_unknown<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "?".to_owned(), |value| value.to_string())
 }
 
@@ -52,7 +52,7 @@ fn yes(value: bool) -> String {
     if value { "yes" } else { "" }.to_owned()
 }
 
-/// How long ago a time was, in its largest unit.
+/// Formats the time elapsed since `at_ms`, in seconds, minutes, hours or days.
 fn ago(at_ms: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |now| now.as_millis() as u64);
@@ -67,23 +67,23 @@ fn ago(at_ms: u64) -> String {
 
 pub(super) fn status(view: &StatusView) -> String {
     let group = view.group();
-    let index = |id: Option<proto::LogId>| known(id.map(|id| id.index));
+    let index = |id: Option<proto::LogId>| or_unknown(id.map(|id| id.index));
     let position = view.status.position.unwrap_or_default();
     let mut text = String::new();
     let mut line = |what: &str, value: &str| {
         let _ = writeln!(text, "{what:<10}{value}");
     };
-    line("cluster", &clean(&group.cluster));
-    line("group", &clean(&group.group));
+    line("cluster", &sanitize(&group.cluster));
+    line("group", &sanitize(&group.group));
     let own = name(group.role().as_str_name(), "GROUP_ROLE_");
-    line("asked", &format!("node {} ({own})", position.node));
-    let leader = known(group.leader);
+    line("queried", &format!("node {} ({own})", position.node));
+    let leader = or_unknown(group.leader);
     line("leader", &format!("{leader}, term {}", group.term));
     line(
         "log",
         &format!(
             "last {}, committed {}, applied {}, snapshot {}, purged {}",
-            known(group.last_log_index),
+            or_unknown(group.last_log_index),
             index(group.committed),
             index(group.applied),
             index(group.snapshot),
@@ -92,7 +92,7 @@ pub(super) fn status(view: &StatusView) -> String {
     );
     line("revision", &position.revision.to_string());
     if !group.fault.is_empty() {
-        line("FAULT", &clean(&group.fault));
+        line("FAULT", &sanitize(&group.fault));
     }
     let mut table = table(&[
         "node",
@@ -100,7 +100,7 @@ pub(super) fn status(view: &StatusView) -> String {
         "cluster port",
         "matched",
         "lag",
-        "heard of",
+        "last contact",
         "state",
         "version",
     ]);
@@ -114,10 +114,10 @@ pub(super) fn status(view: &StatusView) -> String {
                 if leads { "leader" } else { role(member) }.to_owned(),
                 member.address.clone(),
                 index(member.matched),
-                known(member.lag),
-                known(member.silent_ms.map(|ms| format!("{ms} ms ago"))),
-                known(node.map(|node| name(node.state().as_str_name(), "NODE_STATE_"))),
-                known(node.map(|node| node.version.clone())),
+                or_unknown(member.lag),
+                or_unknown(member.silent_ms.map(|ms| format!("{ms} ms ago"))),
+                or_unknown(node.map(|node| name(node.state().as_str_name(), "NODE_STATE_"))),
+                or_unknown(node.map(|node| node.version.clone())),
             ],
         );
     }
@@ -138,7 +138,7 @@ pub(super) fn takeovers(takeovers: &[proto::Takeover]) -> String {
         "adopted",
         "first packet",
     ]);
-    // Each step as milliseconds after the one that it waited for.
+    // Show each takeover step as the delay since the step that it depends on.
     let after = |at: Option<u64>, before: Option<u64>| match (at, before) {
         (Some(at), Some(before)) => format!("+{} ms", at.saturating_sub(before)),
         _ => String::new(),
@@ -339,7 +339,7 @@ pub(super) fn tracks(tracks: &[proto::Track]) -> String {
     print(&table, "No track.")
 }
 
-pub(super) fn regions(answer: &proto::ListRegionsResponse) -> String {
+pub(super) fn regions(response: &proto::ListRegionsResponse) -> String {
     let mut regions = table(&[
         "region",
         "status",
@@ -350,11 +350,11 @@ pub(super) fn regions(answer: &proto::ListRegionsResponse) -> String {
         "round trip",
         "import lag",
         "export lag",
-        "does not hear",
+        "silent regions",
         "url",
     ]);
-    let own = answer.regions.iter().find(|region| region.own);
-    for region in &answer.regions {
+    let own = response.regions.iter().find(|region| region.own);
+    for region in &response.regions {
         let round_trip = own.and_then(|own| own.round_trips_ms.get(&region.name));
         let nodes: Vec<_> = region.nodes.iter().map(ToString::to_string).collect();
         let cells = vec![
@@ -362,18 +362,18 @@ pub(super) fn regions(answer: &proto::ListRegionsResponse) -> String {
             region_status(region.status()),
             region.term.to_string(),
             nodes.join(" "),
-            known(region.leader),
+            or_unknown(region.leader),
             region.participants.to_string(),
-            known(round_trip.map(|time| format!("{time} ms"))),
-            known(region.import_lag),
-            known(region.export_lag),
+            or_unknown(round_trip.map(|time| format!("{time} ms"))),
+            or_unknown(region.import_lag),
+            or_unknown(region.export_lag),
             region.silent.join(" "),
             region.url.clone(),
         ];
         row(&mut regions, cells);
     }
     let mut conflicts = table(&["room", "setting", "value that lost to a later write"]);
-    for conflict in answer.conflicts.iter().cloned() {
+    for conflict in response.conflicts.iter().cloned() {
         row(
             &mut conflicts,
             vec![conflict.room, conflict.setting, conflict.value],
@@ -382,8 +382,8 @@ pub(super) fn regions(answer: &proto::ListRegionsResponse) -> String {
     print(&regions, "No regions.") + &print(&conflicts, "No conflicting writes.")
 }
 
-/// A node, with its region if there are several.
-fn place(node: u64, region: &str) -> String {
+/// Formats a node ID, followed by its region if there is one.
+fn node_label(node: u64, region: &str) -> String {
     format!("{node} {region}").trim_end().to_owned()
 }
 
@@ -396,7 +396,7 @@ pub(super) fn routes(routes: &[proto::Route]) -> String {
         "from",
         "to",
         "epoch",
-        "flows",
+        "active",
         "wanted",
         "packets",
         "repaired",
@@ -404,7 +404,7 @@ pub(super) fn routes(routes: &[proto::Route]) -> String {
     ]);
     for route in routes {
         let live = route.live.as_ref();
-        let count = |count: fn(&proto::RelayCounters) -> u64| known(live.map(count));
+        let count = |count: fn(&proto::RelayCounters) -> u64| or_unknown(live.map(count));
         row(
             &mut table,
             vec![
@@ -412,11 +412,11 @@ pub(super) fn routes(routes: &[proto::Route]) -> String {
                 route.track.clone(),
                 route.publisher.clone(),
                 name(route.kind().as_str_name(), "TRACK_KIND_"),
-                place(route.from, &route.from_region),
-                place(route.to, &route.to_region),
+                node_label(route.from, &route.from_region),
+                node_label(route.to, &route.to_region),
                 route.epoch.to_string(),
-                known(live.map(|live| if live.active { "yes" } else { "no" })),
-                known(live.map(|live| name(live.wanted().as_str_name(), "QUALITY_"))),
+                or_unknown(live.map(|live| if live.active { "yes" } else { "no" })),
+                or_unknown(live.map(|live| name(live.wanted().as_str_name(), "QUALITY_"))),
                 count(|live| live.packets),
                 count(|live| live.packets_repaired),
                 count(|live| live.packets_lost),
@@ -426,11 +426,11 @@ pub(super) fn routes(routes: &[proto::Route]) -> String {
     print(&table, "No track is relayed between nodes.")
 }
 
-pub(super) fn hash(answer: &proto::GetStateHashResponse) -> String {
-    let at = answer.position.unwrap_or_default();
+pub(super) fn hash(response: &proto::GetStateHashResponse) -> String {
+    let at = response.position.unwrap_or_default();
     format!(
         "node {}  log index {}  revision {}  state hash {}\n",
-        at.node, at.log_index, at.revision, answer.state_hash
+        at.node, at.log_index, at.revision, response.state_hash
     )
 }
 
@@ -459,7 +459,7 @@ pub(super) fn change(change: &proto::Change) -> String {
         let Some(what) = &event.what else { continue };
         let room = match event.room.as_str() {
             "" => "-".to_owned(),
-            room => format!("{} v{}", clean(room), event.room_version),
+            room => format!("{} v{}", sanitize(room), event.room_version),
         };
         let (kind, detail) = (kind(what).replace('_', " "), detail(what));
         let _ = writeln!(text, "{:>8}  {room:<24}  {kind:<22}  {detail}", at.revision);
@@ -469,40 +469,43 @@ pub(super) fn change(change: &proto::Change) -> String {
 
 fn detail(what: &What) -> String {
     match what {
-        What::NodeChanged(node) => format!("{} {}", node.id, clean(&node.client_url)),
+        What::NodeChanged(node) => format!("{} {}", node.id, sanitize(&node.client_url)),
         What::NodeRemoved(id) => id.to_string(),
         What::RoomCreated(room) | What::RoomUpdated(room) | What::RoomClosed(room) => {
-            clean(&room.sid)
+            sanitize(&room.sid)
         }
         What::ParticipantJoined(participant)
         | What::ParticipantUpdated(participant)
         | What::ParticipantMoved(participant) => format!(
             "{} {} on node {}",
-            clean(&participant.identity),
+            sanitize(&participant.identity),
             name(participant.state().as_str_name(), "PARTICIPANT_STATE_"),
             participant.home
         ),
         What::ParticipantLeft(left) => {
-            let identity = left.participant.as_ref().map(|left| clean(&left.identity));
+            let identity = left
+                .participant
+                .as_ref()
+                .map(|left| sanitize(&left.identity));
             let reason = name(left.reason().as_str_name(), "LEAVE_REASON_");
             format!("{}: {reason}", identity.unwrap_or_default())
         }
         What::TrackPublished(track) | What::TrackUpdated(track) | What::TrackUnpublished(track) => {
             format!(
                 "{} {} of {}{}",
-                clean(&track.sid),
+                sanitize(&track.sid),
                 name(track.source().as_str_name(), "TRACK_SOURCE_"),
-                clean(&track.publisher),
+                sanitize(&track.publisher),
                 if track.muted { ", muted" } else { "" }
             )
         }
-        What::SubscriptionsChanged(identity) => clean(identity),
+        What::SubscriptionsChanged(identity) => sanitize(identity),
         What::SubscriptionPermissionChanged(changed) => format!(
-            "{} {} have {} of {}",
-            clean(&changed.subscriber),
+            "{} {} subscribe to {} of {}",
+            sanitize(&changed.subscriber),
             if changed.allowed { "may" } else { "may not" },
-            clean(&changed.track),
-            clean(&changed.publisher)
+            sanitize(&changed.track),
+            sanitize(&changed.publisher)
         ),
         What::RoutesChanged(routes) => match routes.count {
             0 => "none".to_owned(),
@@ -510,7 +513,7 @@ fn detail(what: &What) -> String {
             _ => routes
                 .routes
                 .iter()
-                .map(|route| format!("{} {}>{}", clean(&route.track), route.from, route.to))
+                .map(|route| format!("{} {}>{}", sanitize(&route.track), route.from, route.to))
                 .collect::<Vec<_>>()
                 .join(", "),
         },

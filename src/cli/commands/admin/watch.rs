@@ -1,4 +1,4 @@
-//! `flotilla admin watch`: prints changes as they come, and resumes when the connection breaks.
+//! `flotilla admin watch`: streams changes and resumes after a broken connection.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,9 @@ use tonic::{Code, Status};
 use super::client::Client;
 use super::{emit, json, table};
 
-/// Pause before the next try.
-const PAUSE: Duration = Duration::from_millis(500);
-/// How long the node may be away.
-const AWAY_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The command stops reconnecting after this long without a message.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(
     client: &mut Client,
@@ -22,7 +21,7 @@ pub(super) async fn run(
     as_json: bool,
 ) -> anyhow::Result<()> {
     let mut after = after;
-    let mut heard = Instant::now();
+    let mut last_message = Instant::now();
     loop {
         let status = match client.watch(&room, after).await {
             Err(status) => status,
@@ -31,11 +30,11 @@ pub(super) async fn run(
                     Err(status) => break status,
                     Ok(None) => break Status::unavailable("the node ended the stream"),
                     Ok(Some(response)) => {
-                        heard = Instant::now();
+                        last_message = Instant::now();
                         let Some(message) = response.message else {
                             continue;
                         };
-                        // A snapshot in parts counts once its last part is here.
+                        // A chunked snapshot advances the resume point only with its last chunk.
                         if let Some(revision) = revision(&message) {
                             after = Some(revision);
                         }
@@ -51,13 +50,13 @@ pub(super) async fn run(
         let Some(revision) = after.filter(|_| resumable) else {
             return Err(client.explain(&status));
         };
-        if heard.elapsed() > AWAY_MAX {
+        if last_message.elapsed() > RECONNECT_TIMEOUT {
             bail!(
                 "{} (resume with --after {revision})",
                 client.explain(&status)
             );
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

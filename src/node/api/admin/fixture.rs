@@ -46,7 +46,7 @@ impl Port {
         let channels = Channels::new(ChannelsConfig::new("a secret between nodes"));
         let config = GroupConfig::new(NodeId(1), "127.0.0.1:1", data.path());
         let group = Group::start(config, channels).await.expect("starts");
-        group.bootstrap().await.expect("is founded");
+        group.bootstrap().await.expect("bootstraps");
         for id in [1, 2] {
             propose(&group, Command::PutNode(node(id))).await;
         }

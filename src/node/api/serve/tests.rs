@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_config::NodeLimits;
 use flotilla_model::id::NodeId;
 use flotilla_net::memory::Budget;
-use flotilla_net::tcp::limiter::{Bounds, Places};
+use flotilla_net::tcp::limiter::{ConnectionLimiter, ConnectionLimits};
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -27,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 struct Server {
     address: SocketAddr,
     metrics: Arc<Metrics>,
-    places: Places,
+    limiter: ConnectionLimiter,
     /// Binary messages to `/socket`.
     heard: Arc<Mutex<Vec<Bytes>>>,
 }
@@ -39,13 +39,13 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("is bound");
         let metrics = Metrics::new(NodeId(1)).expect("no clash");
-        let places = Places::new(Bounds {
+        let limiter = ConnectionLimiter::new(ConnectionLimits {
             connections,
             per_address: 0,
             proxies: Vec::new(),
         });
         let memory = Budget::new(limits.max_request_memory);
-        let (of_port, counters) = (places.clone(), metrics.for_ports());
+        let (of_port, counters) = (limiter.clone(), metrics.for_ports());
         let port = Port::http(
             listener,
             "http",
@@ -82,7 +82,7 @@ impl Server {
         Self {
             address,
             metrics,
-            places,
+            limiter,
             heard,
         }
     }
@@ -139,7 +139,7 @@ async fn idle_connections_do_not_lock_clients_out() {
         assert!(server.ask(LAST).await.ends_with("here"));
     }
     // Those that made room are gone, and told apart from those that ended by themselves.
-    server.until(|server| server.places.open() <= 10).await;
+    server.until(|server| server.limiter.open() <= 10).await;
     assert!(server.closed("made_room") >= 90);
 }
 
@@ -155,7 +155,7 @@ async fn a_full_port_says_so() {
     }
     // Until their requests have been read, they could still make room.
     server
-        .until(|server| server.places.open() == 2 && server.places.waiting() == 0)
+        .until(|server| server.limiter.open() == 2 && server.limiter.idle() == 0)
         .await;
     let answer = server.ask(LAST).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
@@ -163,7 +163,7 @@ async fn a_full_port_says_so() {
     let refused = &server.metrics.connections_refused;
     assert_eq!(refused.with_label_values(&["http", "connections"]).get(), 1);
     drop(busy);
-    server.until(|server| server.places.open() == 0).await;
+    server.until(|server| server.limiter.open() == 0).await;
     assert!(server.ask(LAST).await.ends_with("here"));
 }
 
@@ -176,7 +176,7 @@ async fn headers_that_never_end_end_the_connection() {
     server
         .until(|server| server.closed("headers_too_slow") == 3)
         .await;
-    server.until(|server| server.places.open() == 0).await;
+    server.until(|server| server.limiter.open() == 0).await;
 }
 
 #[tokio::test]
