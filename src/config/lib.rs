@@ -34,6 +34,9 @@ use value::{IpList, Period, PortRange};
 use flotilla_net::floating_ip::FloatingIpMethod;
 use flotilla_net::interfaces::wildcard;
 
+/// Default of `rtc.tcp_port`, as in LiveKit.
+pub const ICE_TCP_PORT: u16 = 7881;
+
 /// Why a configuration cannot be used.
 #[derive(Debug, Error)]
 pub enum ConfigError {

@@ -158,7 +158,7 @@ impl Webhooks {
                 || ip.is_unspecified()
                 || is_link_local
                 || own.contains(&ip)
-                || flotilla_net::interfaces::addresses().contains(&ip)
+                || flotilla_net::interfaces::is_assigned(ip)
         };
         if is_in(&self.allowed_cidrs) {
             Ok(())

@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use super::keys;
-use super::{Config, ConfigError, strict, value};
+use flotilla_signal::ice_servers::Login;
+
+use super::{Config, ConfigError, keys, strict, value};
 
 fn load(text: &str) -> Result<Config, ConfigError> {
     Config::load(None, Some(text), &[], |_| None)
@@ -268,6 +269,59 @@ fn every_documented_key_is_parsed() {
         let text = serde_norway::to_string(&root).expect("yaml");
         assert!(load(&text).is_err(), "{} is not read", key.path);
     }
+}
+
+#[test]
+fn documented_defaults_equal_real_defaults() {
+    // TLS and TURN are enabled, so that their defaults take effect.
+    let base =
+        "{tls: {cert_file: a, key_file: b}, turn: {enabled: true, tls_port: 1, domain: a.org}}";
+    let describe = |path: &str, value: Option<serde_norway::Value>| {
+        let overrides = Vec::from_iter(value.map(|value| (path, value)));
+        let base = (path != "turn.enabled").then_some(base);
+        let config = Config::load(None, base, &overrides, |_| None).expect(path);
+        let net = &config.connectivity;
+        // Some defaults are applied on use instead of during parsing.
+        match path {
+            "rtc.tcp_port" => net.tcp_port.unwrap_or(crate::ICE_TCP_PORT).to_string(),
+            "turn.public_tls_port" => net.ice_servers(&[])[0].urls.concat(),
+            "turn.ttl_seconds" => match net.ice_servers(&[])[0].login {
+                Login::Embedded(ttl) => format!("{ttl:?}"),
+                _ => panic!("the embedded server comes first"),
+            },
+            "turn.per_user_relay_allocation_limit" => net
+                .turn
+                .as_ref()
+                .expect("enabled")
+                .per_participant()
+                .to_string(),
+            _ => format!("{config:?}"),
+        }
+    };
+    let mut checked = 0;
+    for key in keys::all() {
+        // A default starts with a literal or with prose such as "none". `[::]` depends on the host.
+        let word = key
+            .default
+            .split([' ', ','])
+            .next()
+            .unwrap_or_default()
+            .trim_start_matches("[::]");
+        if word.starts_with(|c: char| c.is_alphabetic() || c == '`')
+            && word.parse::<bool>().is_err()
+        {
+            continue;
+        }
+        let value = serde_norway::from_str(word).expect(key.path);
+        assert_eq!(
+            describe(key.path, Some(value)),
+            describe(key.path, None),
+            "{}",
+            key.path
+        );
+        checked += 1;
+    }
+    assert!(checked > 70, "only {checked} defaults are literals");
 }
 
 #[test]

@@ -332,7 +332,7 @@ impl Remote {
     }
 
     /// Cluster addresses of a region's nodes that answer, in random order.
-    fn answering(&self, state: &State, region: &Region) -> Vec<String> {
+    pub(crate) fn answering(&self, state: &State, region: &Region) -> Vec<String> {
         let nodes = state.nodes_in(region);
         let nodes =
             nodes.filter(|node| !node.state.is_lost() && !self.mesh.is_unreachable(node.id));

@@ -363,7 +363,7 @@ async fn idle_nodes_rest_until_one_of_them_has_a_participant() {
 #[tokio::test]
 async fn two_nodes_come_to_take_turns_with_their_pings() {
     let sides = pair().await;
-    let interval = BOUND / pulse::PINGS_PER_BOUND;
+    let interval = BOUND / ping::PINGS_PER_BOUND;
     for (side, other) in sides.iter().zip([2, 1]) {
         let sign = || side.mesh.signs().of(NodeId(other)).expect("listened to");
         let may_skip = || sign().may_skip_ping(interval, Instant::now());
@@ -374,7 +374,7 @@ async fn two_nodes_come_to_take_turns_with_their_pings() {
 #[tokio::test]
 async fn a_reply_asks_for_confirmation_only_if_the_caller_offers_it() {
     let mesh = Mesh::new(own(2), channels(SECRET), metrics());
-    let responder = pulse::Responder::new(mesh, Ailing::default());
+    let responder = ping::Responder::new(mesh, Ailing::default());
     let asks = |has_turn, confirms| {
         let reply = responder.respond(&proto::PulseRequest {
             has_turn,

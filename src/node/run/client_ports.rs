@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use flotilla_config::{Config, TurnConfig};
+use flotilla_config::{Config, ICE_TCP_PORT, TurnConfig};
 use flotilla_media::path::Carrier;
 use flotilla_net::udp;
 use tokio::net::TcpListener;
@@ -14,9 +14,6 @@ use super::ports::{covers, further_addresses, taken};
 use crate::api;
 use crate::api::listeners::Services;
 use crate::api::listeners::tls::Certificates;
-
-/// LiveKit's default for `rtc.tcp_port`.
-const ICE_PORT: u16 = 7881;
 
 /// Open, and not served yet.
 pub(super) struct ClientPorts {
@@ -62,8 +59,8 @@ impl ClientPorts {
         ports.ice = match settings.tcp_port {
             Some(0) => None,
             Some(port) => Some(ice(port)?),
-            None => Some(ice(ICE_PORT).or_else(|_| {
-                ice(0).inspect(|port| warn!(port, "TCP port {ICE_PORT} is taken, so ICE over TCP has another; set rtc.tcp_port"))
+            None => Some(ice(ICE_TCP_PORT).or_else(|_| {
+                ice(0).inspect(|port| warn!(port, "TCP port {ICE_TCP_PORT} is taken, so ICE over TCP has another; set rtc.tcp_port"))
             })?),
         };
         for (.., services) in &mut ports.tcp {

@@ -11,8 +11,8 @@ use flotilla_signal::session::RESUME_SETTLE;
 use tracing::{debug, info, warn};
 
 use super::Node;
-use crate::api;
 use crate::inbox::Message;
+use crate::proposal;
 use crate::proposal::new_request;
 
 /// How long clients that were asked to move may take before whoever is left moves at once.
@@ -93,7 +93,7 @@ impl Node {
         // When this node last knew a leader with a majority: without one nobody moves.
         let mut led = Instant::now();
         while !is_empty() {
-            if api::can_change(&self.group.status()) {
+            if proposal::can_change(&self.group.status()) {
                 led = Instant::now();
             }
             if self.is_alone() || led.elapsed() > UNLED_MAX {

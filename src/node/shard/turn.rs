@@ -79,7 +79,7 @@ fn is_quota_reached(allocations: &[HeardAt], quota: usize, now_s: u64) -> bool {
 }
 
 /// An allocation's share of the quotas. It is free again when this is dropped.
-pub(super) struct Reservation {
+pub(crate) struct Reservation {
     server: Arc<TurnServer>,
     sid: ParticipantSid,
     port: u16,
@@ -130,7 +130,7 @@ impl TurnServer {
     }
 
     /// A client without an allocation. Its nonce follows from its address, so nothing need be kept of it.
-    pub(super) fn client(
+    pub(crate) fn client(
         self: &Arc<Self>,
         id: ConnectionId,
         address: SocketAddr,
@@ -153,7 +153,7 @@ impl TurnServer {
         })
     }
 
-    pub(super) fn count(&self, error: TurnError) {
+    pub(crate) fn count(&self, error: TurnError) {
         if error != TurnError::Challenge {
             let (_, name) = error.code_and_name();
             self.settings
@@ -300,7 +300,7 @@ impl TurnClient {
     }
 
     /// Lives as long as this client.
-    pub(super) fn reservation(&self) -> Weak<Reservation> {
+    pub(crate) fn reservation(&self) -> Weak<Reservation> {
         self.account
             .reservation
             .as_ref()

@@ -6,12 +6,12 @@ mod reflection;
 mod watching;
 
 use flotilla_model::command::Command;
-use flotilla_model::id::NodeId;
+use flotilla_model::id::{NodeId, RequestId};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::fixture::{Port, TOKEN, join, node, propose, publish};
+use super::fixture::{Port, TOKEN, join, propose, publish};
 use super::proto;
 use super::proto::admin_client::AdminClient;
 

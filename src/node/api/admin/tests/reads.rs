@@ -1,12 +1,14 @@
 //! Lists, the hash, the health service, and who is let in.
 
 use flotilla_model::encoding::state_hash;
+use std::net::SocketAddr;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::*;
+use crate::api::admin::{AdminAccess, AdminError};
 
 #[tokio::test]
 async fn the_token_opens_the_service_and_health_needs_none() {
