@@ -7,6 +7,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+#[path = "tidy/imports.rs"]
+mod imports;
+
 /// A crate's folder, the crates of ours it may use, and whether it is a pure core.
 struct Layer {
     folder: &'static str,

@@ -1,14 +1,14 @@
-//! How it all runs: sockets, tasks, clocks and files around the four cores.
+//! The running server: sockets, tasks, clocks and files around the sans-IO cores.
 //!
 //! ```text
-//! client ═ http ─ session ─┬─ signal (core)
-//!                          ├─ group (flotilla-raft) ─ control ─ hub ─ sessions
-//!                          └─ shard ─ media (core) ═ UDP
+//! client ═ api ─ session ─┬─ signal (core)
+//!                         ├─ group (flotilla-raft) ─ control ─ hub ─ sessions
+//!                         └─ shard ─ media (core) ═ UDP
 //! node ═ mesh ─ hub                        node ═ raft, admin
 //! ```
 //!
-//! Nothing is decided here: the shell moves inputs to a core and outputs to where they belong. The
-//! binary is `flotilla` (`src/cli`); [`run`] puts a node together.
+//! This crate feeds inputs to the cores and executes their outputs. [`run`] assembles a node.
+//! Each module imports only lower modules; `docs/architecture.md` gives the order.
 
 pub mod api;
 pub mod budget;

@@ -18,8 +18,8 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 mod escape;
-mod rate_limit;
 pub mod media;
+mod rate_limit;
 mod regions;
 pub mod services;
 

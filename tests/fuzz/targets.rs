@@ -13,12 +13,12 @@ use flotilla_media::takeover::snapshot::TransportSnapshot;
 use flotilla_media::{codec, peer, rtp};
 use flotilla_model::encoding;
 use flotilla_model::id::{BootId, Identity, NodeId, UnixMillis};
-use flotilla_signal::api::{ApiRequest, Format, self};
+use flotilla_signal::api::{self, ApiRequest, Format};
 use flotilla_signal::config::SessionConfig;
-use flotilla_signal::connect::{Endpoint, self};
-use flotilla_signal::{data, wire};
+use flotilla_signal::connect::{self, Endpoint};
 use flotilla_signal::id_source::IdSource;
-use flotilla_signal::token::{Claims, Keys, VideoGrant, self};
+use flotilla_signal::token::{self, Claims, Keys, VideoGrant};
+use flotilla_signal::{data, wire};
 
 #[path = "targets/draw.rs"]
 mod draw;

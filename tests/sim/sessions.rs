@@ -1,5 +1,5 @@
 //! A node's sessions: the product's `Session` behind the product's inbox, driven as its task does, with the
-//! way in that `http/rtc` has.
+//! way in that `api/rtc` has.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -173,7 +173,7 @@ impl World {
         );
     }
 
-    /// An upgrade request: `http/rtc`.
+    /// An upgrade request: `api/rtc`.
     fn admit(&mut self, id: u64, client: usize, connection: u64, connect: Box<Connect>) {
         let Some(reconnect) = connect.parameters.reconnect.clone() else {
             self.join(id, client, connection, connect);

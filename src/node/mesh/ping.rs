@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! pulse task ══ ping, answered at once ══ service of the other node
-//!     └─ signs ─ control/failure (verdicts), control/lease (this node's own fence)
+//!     └─ signs ─ control/detector (verdicts), control/fence (this node's own fence)
 //! ```
 //!
 //! While both streams work, two nodes take turns with their pings, or rest ([`flotilla_control::liveness::table`]).

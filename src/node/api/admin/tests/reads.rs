@@ -1,7 +1,8 @@
 //! Lists, the hash, the health service, and who is let in.
 
-use flotilla_model::encoding::state_hash;
 use std::net::SocketAddr;
+
+use flotilla_model::encoding::state_hash;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
