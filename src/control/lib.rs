@@ -14,4 +14,5 @@ pub mod nearest;
 pub mod orphans;
 pub mod rebalance;
 pub mod regions;
+pub mod takeover;
 pub mod webhooks;

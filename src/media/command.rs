@@ -9,8 +9,7 @@ use flotilla_model::track::{Kind, Track};
 
 use crate::backlog::Share;
 use crate::peer::sdp::Parsed;
-use crate::takeover::snapshot::PathSnapshot;
-use crate::takeover::snapshot::TransportSnapshot;
+use crate::takeover::snapshot::{ParsedSnapshot, TransportSnapshot};
 
 /// One peer connection, chosen by the shell; unique within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -48,32 +47,6 @@ pub struct Restore {
     pub sequence: u32,
 }
 
-/// A peer connection whose client does not know that its node is gone: the address has moved here, or is
-/// lent.
-#[derive(Clone, Debug)]
-pub struct Continuation<D = (String, String)> {
-    /// Keys and indices, of the last checkpoint or the last moment.
-    pub transport: TransportSnapshot,
-    /// Path and streams, of the same.
-    pub passage: PathSnapshot,
-    /// Last offer and answer: as text, or parsed.
-    pub descriptions: D,
-}
-
-impl Continuation {
-    /// Parses the descriptions, as [`Command::RestorePeer`] needs them. Not to be called on the engine's
-    /// thread.
-    #[must_use]
-    pub fn parse(self) -> Continuation<(Parsed, Parsed)> {
-        let (offer, answer) = self.descriptions;
-        Continuation {
-            transport: self.transport,
-            passage: self.passage,
-            descriptions: (offer.into(), answer.into()),
-        }
-    }
-}
-
 /// An order to the engine.
 #[derive(Clone, Debug)]
 pub enum Command {
@@ -92,10 +65,9 @@ pub enum Command {
         /// Nothing is offered to a v0 subscriber before [`Command::RestartIce`] then.
         restore: Option<Box<Restore>>,
     },
-    /// Goes on with a peer connection on the path and the SSRCs that its client knows, at once. The old
-    /// home must be fenced. Tracks that were sent are subscribed to; what the client publishes is still
-    /// to be ordered. Data waits until [`Command::CreatePeer`] with the same id says what the client
-    /// has; the connection stays the same then, if both sides have the same sections.
+    /// Restores a peer connection on its existing path and SSRCs. The previous home must be fenced.
+    /// Subscriptions are restored; published tracks still need [`Command::Publish`]. Data channels wait for
+    /// [`Command::CreatePeer`] with the same id, which keeps the connection if the media sections match.
     RestorePeer {
         /// Its id.
         peer: PeerId,
@@ -105,11 +77,11 @@ pub enum Command {
         negotiated_channels: bool,
         /// What its client does badly.
         quirks: Quirks,
-        /// The former home, if that lives and lends the path
-        /// ([`crate::engine::Engine::start_proxy`]); `None`: its address is here.
+        /// The previous home, if it proxies the path ([`crate::engine::Engine::start_proxy`]).
+        /// `None` if this node has taken over the floating IP.
         proxy: Option<NodeId>,
-        /// What it goes on from.
-        from: Box<Continuation<(Parsed, Parsed)>>,
+        /// The state to restore.
+        from: Box<ParsedSnapshot>,
     },
     /// Reports at once what another node needs to continue a peer connection
     /// ([`crate::event::Event::Checkpoint`]); nothing happens before it is connected.

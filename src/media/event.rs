@@ -8,8 +8,7 @@ use flotilla_model::track::{Quality, TrackCodec};
 
 use crate::backlog::Share;
 use crate::command::{Channel, PeerId};
-use crate::takeover::snapshot::PathSnapshot;
-use crate::takeover::snapshot::TransportSnapshot;
+use crate::takeover::snapshot::ConnectionSnapshot;
 
 /// Something that happened.
 #[derive(Clone, Debug)]
@@ -152,12 +151,8 @@ pub enum Event {
     Checkpoint {
         /// Which peer.
         peer: PeerId,
-        /// Its transport.
-        snapshot: Box<TransportSnapshot>,
-        /// Its path and streams, if the node's address moves.
-        passage: Option<Box<PathSnapshot>>,
-        /// Its last offer and answer, under the same condition and when they are new.
-        descriptions: Option<Box<(String, String)>>,
+        /// Its state.
+        snapshot: Box<ConnectionSnapshot>,
     },
     /// A relay started to carry packets, for the admin view.
     RelayStarted {

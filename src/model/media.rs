@@ -1,6 +1,6 @@
 //! Words for media that the signalling and the engine share: both take them in orders and events.
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::track::Quality;
 
@@ -31,13 +31,17 @@ pub struct Quirks {
 }
 
 /// What a subscriber wants of a track.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
+#[cbor(map)]
 pub struct Settings {
     /// Wants packets at all.
+    #[n(0)]
     pub enabled: bool,
     /// Best quality wanted; the engine forwards the best live layer up to it.
+    #[n(1)]
     pub quality: Quality,
     /// Most frames per second wanted; 0: all.
+    #[n(2)]
     pub fps_max: u32,
 }
 

@@ -1,5 +1,6 @@
 //! A published track, with everything that another node needs to take it over or to relay it.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::TrackSid;
@@ -30,15 +31,32 @@ pub enum Source {
 }
 
 /// `livekit.VideoQuality`, same numbers.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
+    Encode,
+    Decode,
+    Debug,
+)]
 pub enum Quality {
     /// Lowest layer.
+    #[n(0)]
     Low = 0,
     /// Middle layer.
+    #[n(1)]
     Medium = 1,
     /// Highest layer.
+    #[n(2)]
     High = 2,
     /// No picture.
+    #[n(3)]
     Off = 3,
 }
 

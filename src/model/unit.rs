@@ -1,21 +1,32 @@
 //! Quantities with their unit in the type, shared by the cores.
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 /// Bits per second.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default,
-)]
-#[serde(transparent)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Bitrate(pub u64);
 
 /// Pixels.
 #[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
+    Encode,
+    Decode,
+    Debug,
+    Default,
 )]
 pub struct Size {
     /// Width in pixels.
+    #[n(0)]
     pub width: u32,
     /// Height in pixels.
+    #[n(1)]
     pub height: u32,
 }

@@ -25,11 +25,11 @@ use tokio::net::TcpListener;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
 use crate::clock::wait_until;
-use crate::control::takeovers::Takeovers;
 use crate::inbox::connection::ConnectionIds;
 use crate::mesh::Mesh;
 use crate::proposal::can_change;
 use crate::session::Sessions;
+use crate::takeover::history::History;
 use crate::telemetry::Metrics;
 
 pub mod admin;
@@ -72,7 +72,7 @@ pub struct Shared {
     /// Links to other nodes.
     pub mesh: Mesh,
     /// Who was taken over.
-    pub takeovers: Takeovers,
+    pub takeovers: History,
     /// Where clients reach this region.
     pub region_url: String,
     /// Limits new joins.

@@ -36,11 +36,10 @@ pub mod rebalance;
 pub mod reconcile;
 pub mod regions;
 pub mod register;
-pub mod takeovers;
 
+use crate::takeover::Takeover;
 use health::Outcomes;
 use reconcile::{Reconciler, ShardOrder};
-use takeovers::Takeovers;
 
 /// How often rooms and participants are counted. A region without participants begins to rest then.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
@@ -65,8 +64,8 @@ pub struct Follower {
     pub shards: Arc<Shards>,
     /// What engines report beside sessions' events.
     pub shard_events: mpsc::Receiver<ShardEvent>,
-    /// Who was taken over.
-    pub takeovers: Takeovers,
+    /// The takeover store and history.
+    pub takeover: Arc<Takeover>,
     /// How joins came out.
     pub outcomes: Outcomes,
     /// Counters.
@@ -96,7 +95,8 @@ impl Follower {
                             self.set_idle(false);
                         }
                         let before = &change.before;
-                        self.takeovers.decided(before, &state, &change.events);
+                        self.takeover.history.decided(before, &state, &change.events);
+                        self.takeover.store.handle_events(before, &change.events);
                         self.outcomes.note(Instant::now(), self.node, &change.events);
                         if change.events.iter().any(Event::is_of_nodes) {
                             self.link(&state);
@@ -141,6 +141,7 @@ impl Follower {
                     self.count(&state);
                     self.set_idle(is_idle(&state));
                     self.hub.forget_old();
+                    self.takeover.store.expire(Instant::now(), &state);
                 }
             }
         }
@@ -152,6 +153,7 @@ impl Follower {
         self.link(state);
         let orders = reconciler.everything(state);
         self.send(orders).await;
+        self.takeover.store.handle_gap(state);
         self.hub.restart(state.clone());
     }
 

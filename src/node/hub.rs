@@ -20,11 +20,8 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::clock::wall_clock_ms;
 use crate::inbox::{Inbox, Message};
-use crate::mesh::{Body, Claims, Inbound, Mesh, proto};
+use crate::mesh::{Body, Inbound, Mesh, proto};
 use crate::receipt::Pending;
-use crate::session::handover::Checkpoints;
-use crate::session::lending::Lending;
-use crate::session::unmissed::Unmissed;
 use crate::telemetry::Metrics;
 
 pub mod calls;
@@ -45,12 +42,6 @@ pub struct Hub {
 struct Shared {
     mesh: Mesh,
     metrics: Arc<Metrics>,
-    /// What is held of sessions that may have to go on here.
-    checkpoints: Arc<Checkpoints>,
-    /// Connections that go on here before their clients know.
-    unmissed: Unmissed,
-    /// Connections of former sessions whose paths are lent, until their borrowers ask.
-    lending: Lending,
     calls: calls::Calls,
     /// Touched by the feed task, by sessions and by the mesh; nothing waits while it is held.
     rooms: Mutex<Rooms>,
@@ -63,15 +54,11 @@ impl Hub {
     /// Without rooms.
     #[must_use]
     pub fn new(node: NodeId, mesh: Mesh, metrics: Arc<Metrics>) -> Self {
-        let checkpoints = Arc::<Checkpoints>::default();
         Self {
             shared: Arc::new(Shared {
                 mesh,
                 metrics,
-                rooms: Mutex::new(Rooms::new(node, checkpoints.clone())),
-                checkpoints,
-                unmissed: Unmissed::default(),
-                lending: Lending::default(),
+                rooms: Mutex::new(Rooms::new(node)),
                 calls: Default::default(),
                 sessions_ended: AtomicU64::new(0),
                 paused: Notify::new(),
@@ -157,24 +144,6 @@ impl Hub {
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.shared.mesh
-    }
-
-    /// What is held of sessions.
-    #[must_use]
-    pub fn checkpoints(&self) -> &Checkpoints {
-        &self.shared.checkpoints
-    }
-
-    /// Connections whose paths are lent to other nodes.
-    #[must_use]
-    pub fn lending(&self) -> &Lending {
-        &self.shared.lending
-    }
-
-    /// Connections that go on here before their clients know.
-    #[must_use]
-    pub fn unmissed(&self) -> &Unmissed {
-        &self.shared.unmissed
     }
 
     /// A session ended.
@@ -281,42 +250,23 @@ impl Hub {
         }
     }
 
-    /// What is held here of a session that another one, or this one, takes over.
+    /// The hub's part of a claim reply: the participant's reliable messages that this node has.
     #[must_use]
-    pub fn held(&self, name: &RoomName, sid: &ParticipantSid) -> proto::ClaimReply {
-        self.lock().held(Instant::now(), name, sid)
+    pub fn claim_reply(&self, name: &RoomName, sid: &ParticipantSid) -> proto::ClaimReply {
+        self.lock().claim_reply(Instant::now(), name, sid)
     }
-}
 
-/// How long a session may take to let go.
-const LET_GO_MAX: Duration = Duration::from_millis(200);
-
-#[tonic::async_trait]
-impl Claims for Hub {
-    async fn claim(&self, request: proto::ClaimRequest) -> proto::ClaimReply {
-        let (name, sid) = (RoomName(request.room), ParticipantSid(request.sid));
-        let epoch = Epoch(request.epoch);
-        let borrower = Some(NodeId(request.borrower)).filter(|node| node.0 != 0);
-        if let Some(borrower) = borrower {
-            self.shared.lending.ask(&sid, borrower);
-        }
-        self.shared.unmissed.end(&sid, Some(epoch), borrower).await;
-        let (let_go, gone) = oneshot::channel();
-        let served = self.lock().let_go(&name, &sid, epoch, let_go);
-        if served {
-            // Whether it answered or is stuck: it sends no more than its lease allows.
-            let _ = tokio::time::timeout(LET_GO_MAX, gone).await;
-        }
-        let lent = borrower.and_then(|borrower| self.shared.lending.take(&sid, borrower));
-        let loan = lent.unwrap_or_default();
-        let [lent_publisher, lent_subscriber] = loan.parts;
-        proto::ClaimReply {
-            served,
-            lent_publisher,
-            lent_subscriber,
-            lent_epoch: loan.epoch.0,
-            ..self.held(&name, &sid)
-        }
+    /// Ends the local session if its epoch is below `epoch`, and then signals `done`. Returns false
+    /// if this node has no such session.
+    #[must_use]
+    pub fn release(
+        &self,
+        name: &RoomName,
+        sid: &ParticipantSid,
+        epoch: Epoch,
+        done: oneshot::Sender<()>,
+    ) -> bool {
+        self.lock().let_go(name, sid, epoch, done)
     }
 }
 

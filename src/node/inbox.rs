@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_media::backlog::Share;
-use flotilla_media::takeover::snapshot::PathSnapshot;
-use flotilla_media::takeover::snapshot::TransportSnapshot;
+use flotilla_media::takeover::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, TrackSid};
 use flotilla_raft::Change;
@@ -28,17 +27,6 @@ const INBOX_MAX: usize = 64 * 1024;
 const RESERVED: usize = INBOX_MAX / 4;
 /// Places that lossy messages leave free.
 const RESERVED_LOSSY: usize = INBOX_MAX / 2;
-
-/// Where a connection stands.
-#[derive(Debug)]
-pub struct Standing {
-    /// Keys and indices.
-    pub transport: Box<TransportSnapshot>,
-    /// Path and streams, where the node's address moves.
-    pub passage: Option<Box<PathSnapshot>>,
-    /// Offer and answer, there, when they are new.
-    pub descriptions: Option<Box<(String, String)>>,
-}
 
 /// A message for a session.
 #[derive(Debug)]
@@ -89,8 +77,8 @@ pub enum Message {
         /// Which.
         connection: u64,
     },
-    /// Where one of the session's connections stands, for the next home.
-    Checkpoint(Target, Standing),
+    /// A snapshot of one of the session's connections, for its standbys.
+    Checkpoint(Target, Box<ConnectionSnapshot>),
     /// Another node serves the participant since this epoch: the session ends at once, and the
     /// sender hears of it.
     LetGo(Epoch, oneshot::Sender<()>),

@@ -26,4 +26,5 @@ pub mod run;
 pub mod secret;
 pub mod session;
 pub mod shard;
+pub mod takeover;
 pub mod telemetry;

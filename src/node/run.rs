@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
+use std::time::Instant;
 
 use anyhow::{Context as _, anyhow, bail};
 use flotilla_config::Config;
@@ -22,10 +23,12 @@ use tracing::{error, info, warn};
 
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
+use crate::mesh::Body;
 use crate::mesh::proto::FoundRequest;
 use crate::mesh::{Mesh, enroll};
 use crate::regions;
 use crate::shard::Shards;
+use crate::takeover::Takeover;
 use crate::telemetry::Metrics;
 
 mod addresses;
@@ -115,7 +118,10 @@ impl Node {
             metrics,
         };
         let (member, arriving) = Member::join(&start, bootstrap, cluster_port, &mut tasks).await?;
-        clients.spawn(&mut tasks, receive(member.hub.clone(), arriving));
+        clients.spawn(
+            &mut tasks,
+            receive(member.hub.clone(), member.takeover.clone(), arriving),
+        );
         let media = Media::start(&start, &member, ports.media, ports.beside)?;
         let region = Region::start(&start, &member, media, &mut tasks).await?;
         region.follow_others(&start, &clients, &mut tasks).await;
@@ -241,11 +247,15 @@ async fn start_group(
 
 async fn receive(
     hub: Hub,
+    takeover: Arc<Takeover>,
     mut arriving: mpsc::Receiver<crate::mesh::Inbound>,
 ) -> anyhow::Result<()> {
     let receive = async {
         while let Some(inbound) = arriving.recv().await {
-            hub.receive(inbound);
+            match inbound.body {
+                Body::Checkpoint(checkpoint) => takeover.store.put(Instant::now(), checkpoint),
+                _ => hub.receive(inbound),
+            }
         }
     };
     tokio::join!(receive, hub.pace());

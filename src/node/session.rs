@@ -9,13 +9,12 @@
 //!
 //! The task owns the session; whoever wants something of it puts a message into its inbox. A session
 //! begins with the join, before the WebSocket is accepted: a refused join is an HTTP status. Or it
-//! begins with a resume of a session that another node served, and goes on with that ([`handover`]).
+//! begins with a resume of a session that another node served, and takes it over ([`crate::takeover`]).
 
 use std::fmt;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,7 +25,6 @@ use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::Event;
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
-use flotilla_net::floating_ip::FloatingIps;
 use flotilla_raft::{Change, Group, ProposeError, ReadError};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
@@ -44,24 +42,20 @@ use tracing::{Instrument as _, debug, error, info, trace, warn};
 
 use crate::budget::{self, WriteBudget, WriteRates};
 use crate::clock::{sleep_until, wall_clock_ms};
-use crate::control::takeovers::Takeovers;
 use crate::hub::Hub;
 use crate::peers::{self, SessionKey, Transports};
 use crate::proposal::new_request;
 use crate::receipt::{Pending, Receipt};
 use crate::regions::Remote;
 use crate::shard::{Order, ShardHandle, Shards};
+use crate::takeover::Takeover;
+use crate::takeover::checkpoint::CheckpointSender;
 use crate::telemetry::{Metrics, protocol_label};
 
-pub mod handover;
-pub mod lending;
 mod takeover;
-pub mod unmissed;
 
 use crate::inbox::connection::Connection;
 use crate::inbox::{Inbox, Message, Outlet};
-use handover::Vault;
-use unmissed::Kept;
 
 /// Longest time between an accepted join and the WebSocket being there.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
@@ -82,19 +76,13 @@ pub struct Sessions {
     pub hub: Hub,
     /// Media.
     pub shards: Arc<Shards>,
-    /// Keys for what sessions leave to each other.
-    pub vault: Vault,
-    /// Addresses of this node that move.
-    pub moving: FloatingIps,
-    /// The record of takeovers.
-    pub takeovers: Takeovers,
+    /// Moves sessions between nodes.
+    pub takeover: Arc<Takeover>,
     /// Counters.
     pub metrics: Arc<Metrics>,
     writes: WriteRates,
     /// Shared by all calls of the server API; held for a few additions.
     api_budget: Mutex<WriteBudget>,
-    /// Next session's key.
-    keys: AtomicU64,
 }
 
 /// A join that the cluster has accepted; the client's socket is still to come.
@@ -111,12 +99,10 @@ impl Sessions {
         group: Group,
         hub: Hub,
         shards: Arc<Shards>,
-        vault: Vault,
-        takeovers: Takeovers,
+        takeover: Arc<Takeover>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            moving: FloatingIps::default(),
             remote: Remote {
                 group: group.clone(),
                 mesh: hub.mesh().clone(),
@@ -125,12 +111,10 @@ impl Sessions {
             group,
             hub,
             shards,
-            vault,
-            takeovers,
+            takeover,
             metrics,
             writes,
             api_budget: Mutex::new(WriteBudget::new(writes.api, Instant::now())),
-            keys: AtomicU64::new(1),
         })
     }
 
@@ -195,14 +179,10 @@ impl Sessions {
         may_write
     }
 
-    fn new_key(&self) -> SessionKey {
-        SessionKey(self.keys.fetch_add(1, Ordering::Relaxed))
-    }
-
     fn task(self: &Arc<Self>, session: Session, single: bool, inbox: Inbox) -> Task {
         Task {
             node: self.clone(),
-            key: self.new_key(),
+            key: self.shards.new_session_key(),
             shard: self.shards.of_room(session.room().as_str()).clone(),
             session,
             single,
@@ -221,7 +201,7 @@ impl Sessions {
             adopted: None,
             former: Default::default(),
             transports: Transports::default(),
-            kept_at: Kept::default(),
+            checkpoints: CheckpointSender::new(self.takeover.clone()),
             let_go: None,
             receipt: None,
             share: None,
@@ -232,7 +212,7 @@ impl Sessions {
     }
 }
 
-type Claim = Pin<Box<dyn Future<Output = (Claimed, Transports)> + Send>>;
+type PendingClaim = Pin<Box<dyn Future<Output = (Claimed, Transports)> + Send>>;
 type Read = Pin<Box<dyn Future<Output = Result<Arc<State>, ReadError>> + Send>>;
 type Proposal = Pin<Box<dyn Future<Output = (RequestId, Result<Reply, CommitError>)> + Send>>;
 
@@ -267,15 +247,14 @@ struct Task {
     /// The last change was not confirmed, and may still take effect.
     is_unsettled: bool,
     /// What other nodes hold of a session that is taken over, on its way.
-    claim: Option<Claim>,
+    claim: Option<PendingClaim>,
     /// Epoch of a session that was taken over, until its first packet.
     adopted: Option<Epoch>,
     /// Home and epoch that it was taken over from.
     former: (NodeId, Epoch),
     /// Keys of its connections at its former home, until they are made here.
     transports: Transports,
-    /// Which node has its checkpoints.
-    kept_at: Kept,
+    checkpoints: CheckpointSender,
     /// Who waits for this session to be gone.
     let_go: Option<oneshot::Sender<()>>,
     /// Of the client's message that is being handled.
@@ -310,7 +289,7 @@ impl Task {
             .catch_unwind()
             .await;
         if turns.is_ok() {
-            self.lend(&mut outlet).await;
+            self.start_proxy(&mut outlet).await;
         }
         node.hub.unregister(&room, &sid);
         shard.send(Order::Detach(key)).await;
@@ -409,8 +388,8 @@ impl Task {
             }
             (self.receipt, self.share) = (None, None);
             self.count_discards();
-            if self.session.take_keepsake_changed() {
-                self.keep_wishes();
+            if self.session.take_snapshot_changed() {
+                self.checkpoint_session();
             }
         }
     }
@@ -502,7 +481,7 @@ impl Task {
                     self.lose_connection(now);
                 }
             }
-            Message::Checkpoint(target, standing) => self.keep_standing(target, standing),
+            Message::Checkpoint(target, snapshot) => self.checkpoint_connection(target, *snapshot),
             Message::LetGo(epoch, gone) => {
                 // A claim of long ago is not about this session.
                 if self.session.epoch().is_none_or(|own| own < epoch) {

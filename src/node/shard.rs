@@ -11,15 +11,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::lease::Lease;
-use flotilla_media::command::{Channel, Command, Continuation};
+use flotilla_media::command::{Channel, Command};
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats};
 use flotilla_media::event::Event;
 use flotilla_media::path::{ConnectionId, Local, Path, PathKind};
 use flotilla_media::peer::ice::Candidate;
+use flotilla_media::takeover::snapshot::ConnectionSnapshot;
 use flotilla_model::id::{NodeId, ParticipantSid, TrackSid};
 use flotilla_net::priority;
 use flotilla_net::udp::{Socket, Waker};
@@ -28,7 +30,7 @@ use rand::RngCore as _;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
-use crate::inbox::{Inbox, Message, Standing};
+use crate::inbox::{Inbox, Message};
 use crate::peers::{self, SessionKey};
 use crate::telemetry::Metrics;
 use crate::telemetry::media::Exported;
@@ -80,12 +82,11 @@ pub enum Order {
     HasUfrag(String, oneshot::Sender<bool>),
     /// The session ended: its peers close.
     Detach(SessionKey),
-    /// The session is another node's now: its connections close, and those whose paths can be lent are
-    /// answered.
-    Lend(
+    /// Closes a session's connections and proxies their paths for the new home. Replies with their snapshots.
+    StartProxy(
         SessionKey,
         NodeId,
-        oneshot::Sender<Vec<(Target, Continuation)>>,
+        oneshot::Sender<Vec<(Target, ConnectionSnapshot)>>,
     ),
     /// The shard has another address of its own.
     Open(Box<Socket>),
@@ -193,9 +194,15 @@ pub struct Shards {
     lease: Lease,
     handles: Vec<ShardHandle>,
     threads: Vec<JoinHandle<()>>,
+    next_key: AtomicU64,
 }
 
 impl Shards {
+    /// Allocates a key that no other session of this process has.
+    pub fn new_session_key(&self) -> SessionKey {
+        SessionKey(self.next_key.fetch_add(1, Ordering::Relaxed))
+    }
+
     /// Starts one thread per socket.
     ///
     /// # Errors
@@ -211,6 +218,7 @@ impl Shards {
             lease: lease.clone(),
             handles: Vec::new(),
             threads: Vec::new(),
+            next_key: AtomicU64::new(1),
         };
         for (index, (socket, waker)) in sockets.into_iter().enumerate() {
             let (orders, orders_out) = mpsc::channel(ORDERS_MAX);
@@ -446,23 +454,23 @@ impl Shard {
                         engine.handle_command(now, Command::ClosePeer { peer });
                     }
                 }
-                Ok(Order::Lend(session, to, answer)) => {
-                    // What was queued before goes out before the borrower sends, and what came before is the session's.
+                Ok(Order::StartProxy(session, to, answer)) => {
+                    // Queued datagrams must leave before the new home sends. Pending events belong to the local session.
                     self.flush(engine);
                     self.give_events(engine);
                     let was_cut_off = !self.lease.holds(now);
                     let peers = session.peers().into_iter();
-                    let lent = peers.filter_map(|peer| {
-                        let lent = engine.start_proxy(now, peer, to, was_cut_off);
-                        let lent = lent.inspect_err(|reason| {
-                            info!(peer = peer.0, reason, "a path is not lent");
+                    let proxied = peers.filter_map(|peer| {
+                        let proxied = engine.start_proxy(now, peer, to, was_cut_off);
+                        let proxied = proxied.inspect_err(|reason| {
+                            info!(peer = peer.0, reason, "cannot proxy a path");
                         });
-                        Some((peers::target(peer), lent.ok()?))
+                        Some((peers::target(peer), proxied.ok()?))
                     });
-                    let lent = lent.collect();
+                    let proxied = proxied.collect();
                     // The client hears that its last messages arrived.
                     self.flush(engine);
-                    let _ = answer.send(lent);
+                    let _ = answer.send(proxied);
                 }
                 Ok(Order::Open(socket)) => {
                     self.beside.retain(|known| known.local() != socket.local());
@@ -639,19 +647,9 @@ impl Shard {
                 Event::RelayStarted { track, from } => {
                     self.offer(ShardEvent::RelayStarted { track, from });
                 }
-                Event::Checkpoint {
-                    peer,
-                    snapshot,
-                    passage,
-                    descriptions,
-                } => {
+                Event::Checkpoint { peer, snapshot } => {
                     if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
-                        let standing = Standing {
-                            transport: snapshot,
-                            passage,
-                            descriptions,
-                        };
-                        inbox.offer(Message::Checkpoint(peers::target(peer), standing));
+                        inbox.offer(Message::Checkpoint(peers::target(peer), snapshot));
                     }
                 }
                 Event::Data {

@@ -63,7 +63,7 @@ use takeover::rejoin;
 
 pub use leave::RESUME_SETTLE;
 pub use resume::refusal as resume_refusal;
-pub use takeover::adopt::{Adopting, Keepsake, may_adopt};
+pub use takeover::adopt::{Adopting, SessionSnapshot, may_adopt};
 pub use takeover::rejoin::may_rejoin;
 
 /// What a new session starts from.
@@ -153,7 +153,7 @@ pub enum Input<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Claimed {
     /// What the former home kept besides the replicated record; `None` if nobody has it.
-    pub keepsake: Option<Keepsake>,
+    pub snapshot: Option<SessionSnapshot>,
     /// Highest number of the client's reliable messages that every node of the room has: the client
     /// sends again what came after it.
     pub last_sequence: u32,

@@ -222,24 +222,24 @@ async fn connect_resuming(cluster: &mut Cluster, home: u64, next: u64) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_draining_node_lends_its_paths() -> Result<()> {
+async fn a_draining_node_proxies_its_paths() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let client = connect_resuming(&mut cluster, 1, 2).await?;
     cluster.admin(&["drain-node", "1"])?;
     wait(PATIENCE, "node 2 continues the session", || {
         Ok(!adoptions(&cluster, 2)?.is_empty())
     })?;
-    assert_eq!(adoptions(&cluster, 2)?, ["lent"]);
+    assert_eq!(adoptions(&cluster, 2)?, ["proxied"]);
     client.leave().await;
     cluster.stop()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_loan_from_before_the_last_home_is_not_used() -> Result<()> {
+async fn a_proxy_offer_from_before_the_last_home_is_not_used() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let (first, second) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    // The leader takes no participants, so the first home lends to the second.
+    // The leader takes no participants, so the first home proxies for the second.
     cluster.admin(&["drain-node", &leader.to_string()])?;
     let client = connect_resuming(&mut cluster, first, second).await?;
 
@@ -248,8 +248,11 @@ async fn a_loan_from_before_the_last_home_is_not_used() -> Result<()> {
         Ok(!adoptions(&cluster, second)?.is_empty())
     })?;
     cluster.node(first).thaw()?;
-    wait(PATIENCE, "the first home lends, too late", || {
-        Ok(cluster.node(first).log().contains("paths are lent"))
+    wait(PATIENCE, "the first home starts a proxy, too late", || {
+        Ok(cluster
+            .node(first)
+            .log()
+            .contains("proxying a session's paths"))
     })?;
 
     cluster.node(second).kill()?;
@@ -260,7 +263,7 @@ async fn a_loan_from_before_the_last_home_is_not_used() -> Result<()> {
         Ok(!adoptions(&cluster, second)?.is_empty())
     })?;
     let hows = adoptions(&cluster, second)?;
-    ensure!(hows.iter().all(|how| how != "lent"), "{hows:?}");
+    ensure!(hows.iter().all(|how| how != "proxied"), "{hows:?}");
     client.leave().await;
     cluster.stop()
 }

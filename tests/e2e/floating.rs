@@ -135,7 +135,7 @@ async fn media_goes_on_without_a_word_to_the_client() -> Result<()> {
         ensure!(home != dying, "another node serves her");
         let log = cluster.nodes[usize::try_from(home)? - 1].log();
         ensure!(
-            log.contains("a session goes on where it was"),
+            log.contains("session restored on a floating IP"),
             "node {home} did not go on"
         );
         cluster.node(dying).start()?;

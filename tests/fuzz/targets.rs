@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use flotilla_media::command::{Channel, Command, PeerId, PeerRole, Quirks, Restore, Settings};
 use flotilla_media::engine::{Engine, EngineConfig};
 use flotilla_media::peer::dtls::Certificate;
-use flotilla_media::takeover::snapshot::TransportSnapshot;
+use flotilla_media::takeover::snapshot::{ConnectionSnapshot, TransportSnapshot, decode, encode};
 use flotilla_media::{codec, peer, rtp};
 use flotilla_model::encoding;
 use flotilla_model::id::{BootId, Identity, NodeId, UnixMillis};
@@ -225,13 +225,13 @@ fn engine(now: Instant) -> Engine {
 
 /// What one node tells another of a connection's transport, and a connection made from it.
 fn transport_snapshot(bytes: &[u8]) {
-    let Ok(snapshot) = TransportSnapshot::from_bytes(bytes) else {
+    let Ok(snapshot) = decode::<ConnectionSnapshot>(bytes) else {
         return;
     };
-    let written = snapshot.to_bytes();
-    let again = TransportSnapshot::from_bytes(&written).expect("what we wrote can be read");
+    let written = encode(&snapshot);
+    let again = decode::<ConnectionSnapshot>(&written).expect("what we wrote can be read");
     assert!(again == snapshot);
-    continue_peer(PeerRole::Single, Some(snapshot), None);
+    continue_peer(PeerRole::Single, Some(snapshot.transport), None);
 }
 
 /// A client's former offer and answer, with a zero byte between, as continued by another node.

@@ -537,6 +537,7 @@ impl World {
             process.fed = state.revision.0;
             process.fed_state = Arc::clone(&state);
             let orders = process.reconciler.everything(&state);
+            process.checkpoints.handle_gap(&state);
             process.rooms.restart(now, wall, Arc::clone(&state));
             let boot = process.boot;
             self.link_nodes(id, &state);
@@ -567,6 +568,9 @@ impl World {
         }
         self.order_engine(id, orders.into_iter().map(|order| order.command).collect());
         let process = self.process(id);
+        process
+            .checkpoints
+            .handle_events(&change.before, &change.events);
         process.rooms.pass_on(now, wall, &change);
         let boot = process.boot;
         let more = !process.feed.is_empty();

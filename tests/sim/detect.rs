@@ -553,6 +553,8 @@ impl World {
             self.rebalance(id);
             let now = self.instant();
             self.process(id).rooms.forget_old(now);
+            let state = Arc::clone(self.node(id).replica.state());
+            self.process(id).checkpoints.expire(now, &state);
         }
     }
 

@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_control::liveness::table::is_idle;
+use flotilla_control::takeover::{Mode, Trigger, choose_mode};
 use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_node::hub::rooms::Outgoing;
 use flotilla_node::mesh::{Body, Inbound, proto};
-use flotilla_node::session::handover;
-use flotilla_signal::session::{Claimed, Keepsake};
+use flotilla_node::takeover::claim;
+use flotilla_signal::session::Claimed;
 use tokio::sync::oneshot;
 
 use crate::bug::Bug;
@@ -360,6 +361,10 @@ impl World {
         {
             data.revision = 0;
         }
+        if let Body::Checkpoint(checkpoint) = body {
+            self.process(id).checkpoints.put(now, checkpoint);
+            return self.rooms_changed(id);
+        }
         let inbound = Inbound {
             from: NodeId(from),
             boot,
@@ -377,6 +382,7 @@ impl World {
         room: &RoomName,
         sid: &ParticipantSid,
         epoch: Epoch,
+        replaced: Option<Epoch>,
     ) {
         let asked = self.now;
         let process = self.process(id);
@@ -393,6 +399,8 @@ impl World {
                 key,
                 open: open.clone(),
                 replies: Vec::new(),
+                epoch,
+                replaced,
                 asked,
             },
         );
@@ -404,7 +412,7 @@ impl World {
                 room: room.0.clone(),
                 sid: sid.0.clone(),
                 epoch: epoch.0,
-                borrower: 0,
+                new_home: id,
             };
             let message = Message::Claim {
                 id: number,
@@ -448,8 +456,11 @@ impl World {
             if is_gone || letting.deadline <= now {
                 let reply = proto::ClaimReply {
                     served: letting.gone.is_some(),
-                    ..process.rooms.held(instant, &letting.room, &letting.sid)
+                    ..process
+                        .rooms
+                        .claim_reply(instant, &letting.room, &letting.sid)
                 };
+                let reply = process.checkpoints.complete_reply(&letting.sid, reply);
                 answers.push((letting.from, letting.id, reply));
             } else {
                 waiting.push(letting);
@@ -491,16 +502,27 @@ impl World {
     fn end_claim(&mut self, id: u64, claiming: Claiming) {
         let now = self.instant();
         let Claiming {
-            key, mut replies, ..
+            key,
+            mut replies,
+            epoch,
+            replaced,
+            ..
         } = claiming;
         let only_newest = self.bug == Some(Bug::SequenceFromOneNode);
         let process = self.process(id);
         let Some(task) = process.sessions.get_mut(&key) else {
             return;
         };
-        replies.push(process.rooms.held(now, &task.room, &task.sid));
-        let kept = handover::newest(&replies, |reply| !reply.keepsake.is_empty());
-        let keepsake = kept.and_then(|kept| postcard::from_bytes::<Keepsake>(&kept.keepsake).ok());
+        let local = process.rooms.claim_reply(now, &task.room, &task.sid);
+        replies.push(process.checkpoints.complete_reply(&task.sid, local));
+        let snapshot =
+            claim::newest_session(&replies).and_then(|bytes| minicbor::decode(bytes).ok());
+        let trigger = Trigger::Resume {
+            previous: task.previous_epoch,
+            replaced,
+            proxied: None,
+        };
+        let mode = choose_mode(epoch, trigger, &claim::checkpoints(&replies)).mode;
         let last_sequence = if only_newest {
             replies
                 .iter()
@@ -508,13 +530,14 @@ impl World {
                 .max()
                 .unwrap_or_default()
         } else {
-            handover::last_sequence(&replies)
+            claim::last_sequence(&replies)
         };
         task.claimed = Some(Claimed {
-            keepsake,
+            snapshot,
             last_sequence,
-            acknowledged: handover::acknowledged(&replies),
+            acknowledged: claim::acknowledged(&replies),
         });
+        self.witness.coverage.ice_restarts += u64::from(mode == Mode::IceRestart);
         self.sessions_soon(id);
     }
 }

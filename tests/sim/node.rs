@@ -15,11 +15,11 @@ use flotilla_control::{drain, rebalance};
 use flotilla_model::State;
 use flotilla_model::cluster::{Node as Record, NodeState};
 use flotilla_model::command::{Command, Origin, Rejection, Reply};
-use flotilla_model::id::{BootId, NodeId, ParticipantSid, RequestId, RoomName};
+use flotilla_model::id::{BootId, Epoch, NodeId, ParticipantSid, RequestId, RoomName};
 use flotilla_node::control::reconcile::Reconciler;
 use flotilla_node::hub::rooms::Rooms;
 use flotilla_node::mesh::{Body, proto, software_version};
-use flotilla_node::session::handover::Checkpoints;
+use flotilla_node::takeover::store::Store;
 use flotilla_raft::Change;
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::Connect;
@@ -188,6 +188,10 @@ pub struct Claiming {
     pub open: BTreeSet<u64>,
     /// The answers.
     pub replies: Vec<proto::ClaimReply>,
+    /// The session's new epoch.
+    pub epoch: Epoch,
+    /// The epoch that the move replaced.
+    pub replaced: Option<Epoch>,
     /// Since when.
     pub asked: Time,
 }
@@ -267,7 +271,7 @@ pub struct Process {
     /// Rooms as this node serves them.
     pub rooms: Rooms,
     /// What is held of sessions.
-    pub checkpoints: Arc<Checkpoints>,
+    pub checkpoints: Store,
     /// Sessions.
     pub sessions: BTreeMap<u64, Task>,
     /// Next session's key.
@@ -383,7 +387,6 @@ impl Process {
         bug: Option<Bug>,
     ) -> Self {
         let node = NodeId(id);
-        let checkpoints = Arc::<Checkpoints>::default();
         let config = Arc::new(session_config(node));
         let lease = Lease::new(instant);
         let guarded = GuardConfig {
@@ -407,8 +410,8 @@ impl Process {
             record: record(id, boot),
             registered: false,
             open: true,
-            rooms: Rooms::new(node, Arc::clone(&checkpoints)),
-            checkpoints,
+            rooms: Rooms::new(node),
+            checkpoints: Store::new(node),
             sessions: BTreeMap::new(),
             next_key: 1,
             sessions_due: false,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_model::command::Reply;
 use flotilla_model::event::Event;
-use flotilla_model::id::{Identity, NodeId, ParticipantSid, RequestId, RoomName};
+use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_node::inbox::{Inbox, Message as Inward, Outlet};
 use flotilla_node::mesh::{Body, proto as mesh};
@@ -48,6 +48,8 @@ pub struct Task {
     pub connection: Option<u64>,
     /// What came of a claim.
     pub claimed: Option<Claimed>,
+    /// The participant's epoch when its resume arrived.
+    pub previous_epoch: Epoch,
     outlet: Outlet,
     outcomes: VecDeque<(RequestId, Result<Reply, CommitError>)>,
     /// The connection that waits for the join.
@@ -314,6 +316,7 @@ impl World {
         let (now, wall, seed) = (self.instant(), self.wall(id), self.rng.seed());
         let process = self.process(id);
         let Connect { claims, parameters } = connect;
+        let previous_epoch = participant.epoch;
         let session = Session::adopt(
             now,
             Adopting {
@@ -336,6 +339,7 @@ impl World {
         let key = self.seat(id, session, client, outlet);
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
             task.connection = Some(connection);
+            task.previous_epoch = previous_epoch;
         }
         self.witness.coverage.adoptions += 1;
         self.opened(id, client, connection);
@@ -353,6 +357,7 @@ impl World {
             client,
             connection: None,
             claimed: None,
+            previous_epoch: Epoch::default(),
             outlet,
             outcomes: VecDeque::new(),
             admission: None,
@@ -531,7 +536,9 @@ impl World {
                         self.propose_as(id, request, change, Waiter::Session(key));
                     }
                 }
-                Output::Claim { epoch, .. } => self.claim(id, key, &room, &sid, epoch),
+                Output::Claim { epoch, replaced } => {
+                    self.claim(id, key, &room, &sid, epoch, replaced)
+                }
                 Output::Read => unreachable!("simulated clients request no data blobs"),
                 Output::Media(command) => self.order(id, key, client, command),
                 Output::Data(data) => {
@@ -582,8 +589,8 @@ impl World {
         let Some(task) = self.process(id).sessions.get_mut(&key) else {
             return;
         };
-        if task.session.take_keepsake_changed() {
-            self.keep_wishes(id, key);
+        if task.session.take_snapshot_changed() {
+            self.checkpoint_session(id, key);
         }
     }
 
@@ -691,24 +698,25 @@ impl World {
         }
     }
 
-    /// What a session keeps goes to its keepers; as `session/unmissed` does it, without the seal.
-    fn keep_wishes(&mut self, id: u64, key: u64) {
+    /// Sends a checkpoint to the session's standbys. It is not sealed, and has a placeholder for the keys.
+    fn checkpoint_session(&mut self, id: u64, key: u64) {
+        let now = self.instant();
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
         let Some(task) = process.sessions.get_mut(&key) else {
             return;
         };
-        let (Some(keepsake), Some(epoch)) = (task.session.keepsake(), task.session.epoch()) else {
+        let (Some(snapshot), Some(epoch)) = (task.session.snapshot(), task.session.epoch()) else {
             return;
         };
         let checkpoint = mesh::Checkpoint {
-            room: task.room.0.clone(),
             sid: task.sid.0.clone(),
             epoch: epoch.0,
-            keepsake: postcard::to_allocvec(&keepsake).unwrap_or_default().into(),
+            publisher: "keys".into(),
+            session: minicbor::to_vec(&snapshot).unwrap_or_default().into(),
             ..mesh::Checkpoint::default()
         };
-        let checkpoint = process.checkpoints.keep(checkpoint);
+        let checkpoint = process.checkpoints.put_local(now, checkpoint);
         let room = state.rooms.get(&task.room);
         let participant = room.and_then(|room| room.participants.get(task.session.identity()));
         let keepers: Vec<NodeId> = participant

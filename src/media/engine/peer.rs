@@ -17,7 +17,7 @@ use crate::peer::sdp::Parsed;
 use crate::peer::transport::{
     Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig,
 };
-use crate::takeover::snapshot::{PathSnapshot, TransportSnapshot};
+use crate::takeover::snapshot::{Descriptions, PathSnapshot, TransportSnapshot};
 
 /// Source addresses remembered per peer: interfaces times address families, and those before a
 /// network change.
@@ -45,7 +45,7 @@ pub(crate) struct Plan {
 pub(crate) struct Described {
     /// The engine's offer that waits for its answer.
     offered: Option<String>,
-    agreed: Option<(String, String)>,
+    agreed: Option<Descriptions>,
     is_new: bool,
 }
 
@@ -62,18 +62,18 @@ impl Described {
     }
 
     pub(crate) fn agree(&mut self, offer: String, answer: String) {
-        self.agreed = Some((offer, answer));
+        self.agreed = Some(Descriptions { offer, answer });
         self.is_new = true;
     }
 
-    pub(crate) fn agreed(&self) -> Option<&(String, String)> {
+    pub(crate) fn agreed(&self) -> Option<&Descriptions> {
         self.agreed.as_ref()
     }
 
     /// What was agreed on since this was asked last.
-    pub(crate) fn take_new(&mut self) -> Option<Box<(String, String)>> {
+    pub(crate) fn take_new(&mut self) -> Option<Descriptions> {
         let is_new = std::mem::take(&mut self.is_new);
-        self.agreed.clone().filter(|_| is_new).map(Box::new)
+        self.agreed.clone().filter(|_| is_new)
     }
 }
 
@@ -167,7 +167,7 @@ impl Peer {
         now: Instant,
         config: &EngineConfig,
         (role, negotiated_channels): (PeerRole, bool),
-        (snapshot, passage): (&TransportSnapshot, &PathSnapshot),
+        (snapshot, path): (&TransportSnapshot, &PathSnapshot),
         mut descriptions: (Parsed, Parsed),
         rng: &mut impl Rng,
     ) -> Result<Self, String> {
@@ -178,12 +178,12 @@ impl Peer {
             role,
             config.limits,
             descriptions,
-            (snapshot.sent(), &passage.streams),
+            (snapshot.sent(), &path.streams),
             rng,
         );
         let negotiation = negotiation.map_err(|refusal| refusal.to_string())?;
         let opens_channels = transport.channels != ChannelPlan::Client;
-        let transport = Transport::restore(now, &transport, (snapshot, passage), SKIP, rng)
+        let transport = Transport::restore(now, &transport, (snapshot, path), SKIP, rng)
             .map_err(|reason| reason.name().to_owned())?;
         let mut described = Described::default();
         described.agree(offer, answer);
@@ -268,18 +268,18 @@ impl Peer {
     }
 
     /// Path and streams, as far as they were sent; `None` without a path.
-    pub(crate) fn passage(
+    pub(crate) fn path_snapshot(
         &self,
         now: Instant,
         id: PeerId,
         router: &Router,
     ) -> Option<PathSnapshot> {
-        let mut passage = self.transport.passage()?;
-        passage.streams = router.sent(now, id);
-        for stream in &mut passage.streams {
+        let mut path = self.transport.path_snapshot()?;
+        path.streams = router.sent(now, id);
+        for stream in &mut path.streams {
             self.transport.note_sent(stream);
         }
-        Some(passage)
+        Some(path)
     }
 
     /// Where valid checks came from, oldest first.

@@ -155,21 +155,21 @@ impl IceAgent {
 
     /// Goes on with the agent of another node, as if its client had just been heard on the path that it
     /// nominated there.
-    pub(super) fn restore(now: Instant, timeouts: IceTimeouts, passage: &PathSnapshot) -> Self {
-        let client = passage.path();
-        let local = passage.credentials.iter().map(|(ufrag, pwd)| Credentials {
+    pub(super) fn restore(now: Instant, timeouts: IceTimeouts, path: &PathSnapshot) -> Self {
+        let client = path.path();
+        let local = path.credentials.iter().map(|(ufrag, pwd)| Credentials {
             ufrag: ufrag.clone(),
             pwd: pwd.clone(),
         });
         Self {
             timeouts,
             local: local.collect(),
-            remote_ufrag: passage.client_ufrag.clone(),
+            remote_ufrag: path.client_ufrag.clone(),
             nominated: Some(client),
             remotes: vec![client],
             state: IceState::Connected,
             // A restart that was under way goes on: its credentials come first.
-            restarting: passage.credentials.len() > 1,
+            restarting: path.credentials.len() > 1,
             deadline: Some(now + timeouts.disconnected),
             transmits: VecDeque::new(),
             retired: VecDeque::new(),
@@ -177,7 +177,7 @@ impl IceAgent {
     }
 
     /// What [`Self::restore`] needs elsewhere, without streams; `None` before there is a path.
-    pub(super) fn passage(&self) -> Option<PathSnapshot> {
+    pub(super) fn path_snapshot(&self) -> Option<PathSnapshot> {
         let client = self.nominated?;
         let credentials = self.local.iter();
         Some(PathSnapshot {
@@ -188,6 +188,7 @@ impl IceAgent {
             client: client.remote(),
             kind: client.kind,
             streams: Vec::new(),
+            floating_ip: None,
         })
     }
 

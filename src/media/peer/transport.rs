@@ -207,16 +207,16 @@ impl Transport {
     pub fn restore(
         now: Instant,
         config: &TransportConfig,
-        (snapshot, passage): (&TransportSnapshot, &PathSnapshot),
+        (snapshot, path): (&TransportSnapshot, &PathSnapshot),
         skip: Skip,
         rng: &mut (impl RngCore + ?Sized),
     ) -> Result<Self, Discard> {
         let mut this = Self::import(now, config, snapshot, skip, rng)?;
-        this.ice = IceAgent::restore(now, config.timeouts, passage);
+        this.ice = IceAgent::restore(now, config.timeouts, path);
         this.awaits_path = false;
         this.awaits_channels = true;
         let sender = this.sender.as_mut().ok_or(Discard::NotConnected)?;
-        for stream in &passage.streams {
+        for stream in &path.streams {
             sender.restore(stream.ssrc, stream.index + JUMP);
             sender.restore(stream.repair_ssrc, stream.repair_index + JUMP);
         }
@@ -227,8 +227,8 @@ impl Transport {
     /// What another node needs, besides [`Self::export`], to go on without a word to the client: the
     /// path. Streams are to be filled in ([`Self::note_sent`]). `None` without a path.
     #[must_use]
-    pub fn passage(&self) -> Option<PathSnapshot> {
-        self.ice.passage()
+    pub fn path_snapshot(&self) -> Option<PathSnapshot> {
+        self.ice.path_snapshot()
     }
 
     /// Fills in how far a stream was sent, where anything was.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::command::PeerId;
 use crate::engine::Engine;
 use crate::event::Event;
-use crate::takeover::snapshot::SENT_MAX;
+use crate::takeover::snapshot::{ConnectionSnapshot, SENT_MAX};
 use crate::tick::{TICK, last_tick};
 
 /// Least time between two checkpoints of a peer, however much happens: a client that makes up
@@ -28,12 +28,12 @@ impl Engine {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
-        let Some(snapshot) = peer.transport.export() else {
+        let Some(transport) = peer.transport.export() else {
             return;
         };
-        let (mut passage, mut descriptions) = (None, None);
+        let (mut path, mut descriptions) = (None, None);
         if self.config.moves {
-            passage = peer.passage(now, id, &self.router).map(Box::new);
+            path = peer.path_snapshot(now, id, &self.router);
             descriptions = peer.described.take_new();
             peer.transport.allow(SENT_MAX);
         }
@@ -42,13 +42,12 @@ impl Engine {
         if let Some(receiver) = peer.transport.receiver() {
             receiver.take_news();
         }
-        let snapshot = Box::new(snapshot);
-        self.push_event(Event::Checkpoint {
-            peer: id,
-            snapshot,
-            passage,
+        let snapshot = Box::new(ConnectionSnapshot {
+            transport,
+            path,
             descriptions,
         });
+        self.push_event(Event::Checkpoint { peer: id, snapshot });
     }
 
     fn next_checkpoint(&self, now: Instant) -> Instant {

@@ -1,18 +1,16 @@
-//! A client's path at the node that served it before, used by the one that serves it now until the
-//! client has a path of its own there: a session that leaves a node that lives loses no packet.
+//! Proxies a client's path through its previous home, until the client has a path to the new home.
 //!
 //! ```text
-//!  former home, lends              new home, borrows
-//!  lend: closed here ────────────► GoOn
-//!  from the client ──── Up ──────► as if it had come here
-//!  to the client ◄──── Down ────── what would go there
-//!                ◄──── Done ────── the client nominated a path to the new home
+//!  previous home (proxy)           new home
+//!  start_proxy ──── snapshot ────► RestorePeer
+//!  from the client ──── Up ──────► handled like a local datagram
+//!  to the client ◄──── Down ────── datagrams for the client
+//!                ◄──── Done ────── the client nominated a direct path
 //! ```
 //!
-//! The former home no longer has the connection's keys in use: it passes on what it cannot read. The
-//! borrower sees the client on a [`PathKind::Proxied`] path, so that ICE, the tables and the
-//! packet path know no loans; what it queues for such a path is wrapped when the shell asks for it.
-//! A loan is not lent on. A TURN allocation whose peer is another node is lent to that node in the same way.
+//! The proxy forwards datagrams without decrypting them. The new home sees a [`PathKind::Proxied`]
+//! path, so ICE and the packet path need no special case. Proxies are never chained.
+//! A TURN allocation whose peer is another node is proxied in the same way.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -20,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::NodeId;
 
-use crate::command::{Continuation, PeerId};
+use crate::command::PeerId;
 use crate::discard::Discard;
 use crate::engine::Engine;
 use crate::engine::wire::PeerWire;
@@ -29,23 +27,24 @@ use crate::index::IdMap;
 use crate::path::{Local, Path, PathKind};
 use crate::peer::demux::classify;
 use crate::relay::proxy::{Direction, ProxyHeader};
+use crate::takeover::snapshot::ConnectionSnapshot;
 use crate::transmit::DATAGRAM_LEN_MAX;
 
-/// Longest loan: as long as a client may take to come for its session, and to restart ICE.
+/// How long a path is proxied at most. It covers a resume and an ICE restart.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(15);
-/// How much longer a path is lent once it is no longer needed: packets on their way arrive.
+/// How long a released path stays proxied, for packets in flight.
 const PROXY_LINGER: Duration = Duration::from_millis(500);
-/// Nodes that paths are borrowed from, one engine's life long.
+/// Most proxy nodes during an engine's lifetime.
 const PROXY_NODES_MAX: usize = 255;
 
-/// Both sides of an engine's loans.
+/// The paths that this engine proxies, and those that other nodes proxy for it.
 #[derive(Default)]
 pub(crate) struct ProxyTable {
-    /// Paths of former clients, by the name that they have between nodes.
+    /// Paths that this engine proxies, by [`path_key`].
     served: HashMap<(SocketAddr, u8), ProxiedPath>,
-    /// Nodes that paths are or were borrowed from, by slot.
+    /// Nodes that have proxied a path for this engine, by slot.
     nodes: Vec<NodeId>,
-    /// Connections on borrowed paths.
+    /// Restored connections that still use their proxied path.
     restored: IdMap<PeerId, Path>,
 }
 
@@ -56,7 +55,7 @@ struct ProxiedPath {
 }
 
 impl ProxyTable {
-    /// Paths that are lent now.
+    /// Number of paths that this engine proxies.
     pub(crate) fn served_count(&self, now: Instant) -> usize {
         self.served
             .values()
@@ -65,7 +64,7 @@ impl ProxyTable {
     }
 
     fn serve(&mut self, now: Instant, path: Path, to: NodeId) {
-        // Before the table grows, so that it stays near the number of loans.
+        // Expired entries are removed before the table grows.
         if self.served.len() == self.served.capacity() {
             self.served.retain(|_, proxied| proxied.until > now);
             self.served.reserve(self.served.len());
@@ -107,7 +106,7 @@ impl ProxyTable {
         self.restored.insert(id, path);
     }
 
-    /// The lender of a borrowed path, and the path's name there.
+    /// The node that proxies a path, and the header for that path's datagrams.
     fn route(&self, path: Path, direction: Direction) -> Option<(NodeId, ProxyHeader)> {
         let PathKind::Proxied { proxy, local: own } = path.kind else {
             return None;
@@ -124,43 +123,42 @@ impl ProxyTable {
     }
 }
 
-/// What names one of this engine's own paths between nodes.
+/// Identifies one of this engine's local paths to other nodes.
 fn path_key(path: Path) -> Option<(SocketAddr, u8)> {
     Some((path.remote(), path.kind.local()?.try_into().ok()?))
 }
 
 impl Engine {
-    /// Closes a connection and lends its path to the node that goes on with it, which is to be given what
-    /// this returns ([`crate::command::Command::RestorePeer`]). `was_cut_off`: whether others may not have heard this node
-    /// until now.
+    /// Closes a connection and proxies its path for the new home `to`. Returns the snapshot for
+    /// [`crate::command::Command::RestorePeer`]. Set `was_cut_off` if this node's lease has expired.
     ///
     /// # Errors
-    /// Why there is nothing to lend. Nothing has happened then.
+    /// The reason why the path cannot be proxied. The connection is left open.
     pub fn start_proxy(
         &mut self,
         now: Instant,
         id: PeerId,
         to: NodeId,
         was_cut_off: bool,
-    ) -> Result<Continuation, &'static str> {
+    ) -> Result<ConnectionSnapshot, &'static str> {
         if !self.router.has_link(to) {
             return Err("the node cannot be reached");
         }
         let peer = self.peers.get_mut(&id);
         let peer = peer.ok_or("there is no such connection")?;
         if peer.transport.may_lose_data(now, was_cut_off) {
-            // The client says it again to its next home, which may be another one than the borrower.
-            return Err("others may not have what the client said last");
+            // The client retransmits the messages to its next home, which may not be `to`.
+            return Err("other nodes may lack the client's last messages");
         }
-        // This node lives: what has come is passed on, and need not come again to the borrower.
+        // This node still distributes the received messages, so it can acknowledge them.
         peer.transport.all_data_safe(now);
         self.advance(now, id);
         let peer = self.peers.get(&id).ok_or("it has just ended")?;
         let transport = peer.transport.export().ok_or("it is not connected")?;
-        let passage = peer.passage(now, id, &self.router);
-        let passage = passage.ok_or("it has no path")?;
-        if passage.local().is_none() {
-            return Err("its path is borrowed itself");
+        let path = peer.path_snapshot(now, id, &self.router);
+        let path = path.ok_or("it has no path")?;
+        if path.local().is_none() {
+            return Err("its path is already proxied");
         }
         let descriptions = peer.described.agreed().ok_or("nothing was agreed on yet")?;
         let descriptions = descriptions.clone();
@@ -168,10 +166,10 @@ impl Engine {
             self.proxies.serve(now, *path, to);
         }
         self.close_peer(now, id);
-        Ok(Continuation {
+        Ok(ConnectionSnapshot {
             transport,
-            passage,
-            descriptions,
+            path: Some(path),
+            descriptions: Some(descriptions),
         })
     }
 
@@ -183,7 +181,7 @@ impl Engine {
         }
     }
 
-    /// Passes on what has happened on a path that is lent.
+    /// Forwards a proxied path's datagram or congestion signal to the client's home.
     pub(crate) fn forward_to_home(
         &mut self,
         now: Instant,
@@ -205,7 +203,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The relay packet taken last may have held a client's datagram.
+    /// Handles the proxied datagram in the last relay packet, if there is one.
     pub(crate) fn take_proxied(&mut self, now: Instant, bytes: &mut [u8]) -> Result<(), Discard> {
         let Some((node, proxy_header, range)) = self.router.take_proxied() else {
             return Ok(());
@@ -249,7 +247,7 @@ impl Engine {
         }
     }
 
-    /// A connection that has left its borrowed path, or has ended, no longer needs it.
+    /// Releases the proxied path of a connection that has closed or switched paths.
     pub(crate) fn release_proxy(&mut self, id: PeerId) {
         let Some(&client) = self.proxies.restored.get(&id) else {
             return;
@@ -264,7 +262,7 @@ impl Engine {
         }
     }
 
-    /// What waits in the queue for clients on borrowed paths goes to the lenders.
+    /// Wraps queued datagrams for proxied paths in relay packets to their proxies.
     pub(crate) fn wrap_proxied(&mut self) {
         if self.proxies.nodes.is_empty() {
             return;

@@ -1,9 +1,9 @@
-//! Connections whose clients do not know that their node is gone: the address has moved here, or the
-//! former home lends the path, and this engine goes on in its place.
+//! Restores a connection on its existing path, before the client resumes. Either the floating IP has
+//! moved to this node, or the previous home proxies the path.
 //!
 //! ```text
-//! GoOn ─► path, keys, sections, SSRCs as they were ─► media both ways, at once
-//! CreatePeer of the same id (the client has come) ─► data channels go on, the rest stays
+//! RestorePeer ─► same path, keys, sections and SSRCs ─► media flows in both directions
+//! CreatePeer with the same id (the client has resumed) ─► data channels are restored
 //! ```
 
 use std::time::Instant;
@@ -11,35 +11,41 @@ use std::time::Instant;
 use flotilla_model::id::NodeId;
 use flotilla_model::media::Quirks;
 
-use crate::command::{Continuation, PeerId, PeerRole};
+use crate::command::{PeerId, PeerRole};
 use crate::engine::Engine;
 use crate::engine::peer::{Peer, Plan};
 use crate::event::Event;
-use crate::peer::sdp::Parsed;
+use crate::takeover::snapshot::ParsedSnapshot;
 
 impl Engine {
-    /// Goes on with another node's connection. One that cannot be waits for its client to resume.
+    /// Restores another node's connection. On failure, the client's resume creates a new one.
     pub(crate) fn restore_peer(
         &mut self,
         now: Instant,
         id: PeerId,
         (role, negotiated_channels, quirks): (PeerRole, bool, Quirks),
         proxy: Option<NodeId>,
-        mut from: Continuation<(Parsed, Parsed)>,
+        mut from: ParsedSnapshot,
     ) {
         if self.peers.contains_key(&id) || self.peers.len() >= self.config.peers_max {
-            tracing::warn!(peer = id.0, "there is no place for a connection to go on");
+            tracing::warn!(
+                peer = id.0,
+                "cannot restore connection: duplicate peer or peer limit reached"
+            );
             return;
         }
         if let Some(proxy) = proxy {
-            let own = from.passage.local();
+            let own = from.path.local();
             let Some(kind) = own.and_then(|own| self.proxies.proxied_kind(proxy, own)) else {
-                tracing::warn!(peer = id.0, "too many nodes lend paths");
+                tracing::warn!(
+                    peer = id.0,
+                    "cannot restore connection: too many proxy nodes"
+                );
                 return;
             };
-            from.passage.kind = kind;
+            from.path.kind = kind;
         }
-        let parts = (&from.transport, &from.passage);
+        let parts = (&from.transport, &from.path);
         let peer = Peer::restore(
             now,
             &self.config,
@@ -51,7 +57,7 @@ impl Engine {
         let mut peer = match peer {
             Ok(peer) => peer,
             Err(reason) => {
-                tracing::warn!(peer = id.0, reason, "a connection waits for its client");
+                tracing::warn!(peer = id.0, reason, "cannot restore connection");
                 return;
             }
         };
@@ -59,7 +65,7 @@ impl Engine {
         for ufrag in peer.transport.ufrags() {
             self.ufrags.insert(ufrag.to_owned(), id);
         }
-        let client = from.passage.path();
+        let client = from.path.path();
         peer.add_address(id, client, &mut self.addresses);
         if proxy.is_some() {
             self.proxies.insert_restored(id, client);
@@ -67,7 +73,7 @@ impl Engine {
         let assigned = peer.negotiation.assigned();
         let assigned: Vec<_> = assigned
             .filter_map(|(track, stream)| {
-                let mut streams = from.passage.streams.iter();
+                let mut streams = from.path.streams.iter();
                 let sent = streams.find(|sent| sent.track == *track)?;
                 Some((track.clone(), stream.to_owned(), sent.settings))
             })
@@ -75,12 +81,12 @@ impl Engine {
         tracing::info!(
             peer = id.0,
             is_proxied = proxy.is_some(),
-            sent = from.passage.streams.len(),
+            sent = from.path.streams.len(),
             assigned = assigned.len(),
-            "a connection goes on"
+            "connection restored"
         );
         self.peers.insert(id, Box::new(peer));
-        self.router.restore(now, id, from.passage.streams);
+        self.router.restore(now, id, from.path.streams);
         for (track, stream, settings) in assigned {
             self.subscribe(now, id, track, stream, settings);
         }
@@ -88,8 +94,8 @@ impl Engine {
         self.advance(now, id);
     }
 
-    /// The client of a connection that went on without its knowing has come: the plan is carried out
-    /// with what is here, or given back to begin with if client and engine have other sections.
+    /// Applies the client's resume to a restored connection. Returns the plan if a new connection is
+    /// needed, because none was restored or the media sections differ.
     pub(crate) fn resume_restored(
         &mut self,
         now: Instant,
@@ -108,7 +114,10 @@ impl Engine {
         };
         let descriptions = restore.descriptions.as_ref();
         if !peer.negotiation.resume_restored(now, descriptions) {
-            tracing::info!(peer = id.0, "client and engine have other sections");
+            tracing::info!(
+                peer = id.0,
+                "replacing restored connection: media sections differ"
+            );
             restore.transport = peer.transport.export();
             self.close_peer(now, id);
             return Some(plan);

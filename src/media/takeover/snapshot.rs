@@ -1,7 +1,93 @@
 //! The state that another node needs to restore a peer connection.
+//!
+//! The engine makes a snapshot for each checkpoint, and when it starts to proxy a path. The shell
+//! seals it and sends it to other nodes. The encoding is CBOR with numbered fields. Decoders skip
+//! unknown fields, so a new field needs an unused number and an `Option` type.
 
 pub(crate) mod path;
 pub(crate) mod transport;
 
+#[cfg(test)]
+mod tests;
+
+use minicbor::{Decode, Decoder, Encode};
+
+use crate::discard::Discard;
+use crate::peer::sdp::Parsed;
+
 pub use path::{JUMP, PathSnapshot, SENT_MAX, SentStream};
 pub use transport::TransportSnapshot;
+
+/// The state of one peer connection. It contains keys, so it must be sealed before it is sent.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+#[cbor(map)]
+pub struct ConnectionSnapshot {
+    /// DTLS, SRTP and SCTP state. This is enough for a takeover with an ICE restart.
+    #[n(0)]
+    pub transport: TransportSnapshot,
+    /// ICE and stream state. Checkpoints have it only on nodes with a floating IP.
+    #[cbor(n(1), decode_with = "path::decode_valid")]
+    pub path: Option<PathSnapshot>,
+    /// Checkpoints have these only on nodes with a floating IP, and only after a change.
+    #[n(2)]
+    pub descriptions: Option<Descriptions>,
+}
+
+/// The last completed SDP exchange of a connection.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+#[cbor(map)]
+pub struct Descriptions {
+    /// The SDP offer.
+    #[n(0)]
+    pub offer: String,
+    /// The SDP answer.
+    #[n(1)]
+    pub answer: String,
+}
+
+/// A complete snapshot, ready for [`Command::RestorePeer`](crate::command::Command::RestorePeer).
+#[derive(Clone, Debug)]
+pub struct ParsedSnapshot {
+    pub(crate) transport: TransportSnapshot,
+    pub(crate) path: PathSnapshot,
+    /// Offer and answer.
+    pub(crate) descriptions: (Parsed, Parsed),
+}
+
+impl ConnectionSnapshot {
+    /// Parses the descriptions, which is too slow for the engine's thread. Returns `None` if the
+    /// path or the descriptions are missing.
+    #[must_use]
+    pub fn parse(self) -> Option<ParsedSnapshot> {
+        let Descriptions { offer, answer } = self.descriptions?;
+        Some(ParsedSnapshot {
+            transport: self.transport,
+            path: self.path?,
+            descriptions: (offer.into(), answer.into()),
+        })
+    }
+}
+
+/// Encodes a snapshot or one of its parts. The result is not encrypted.
+#[must_use]
+pub fn encode(snapshot: &impl Encode<()>) -> Vec<u8> {
+    minicbor::to_vec(snapshot).expect("writing to a Vec cannot fail")
+}
+
+/// Largest encoding that [`decode`] accepts. It equals the limit of a gRPC message.
+const BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Decodes the result of [`encode`].
+///
+/// # Errors
+/// [`Discard::TooLarge`] above 4 MiB. [`Discard::Malformed`] for invalid values or trailing bytes.
+pub fn decode<T: for<'b> Decode<'b, ()>>(bytes: &[u8]) -> Result<T, Discard> {
+    if bytes.len() > BYTES_MAX {
+        return Err(Discard::TooLarge);
+    }
+    let mut decoder = Decoder::new(bytes);
+    match decoder.decode() {
+        Ok(snapshot) if decoder.position() == bytes.len() => Ok(snapshot),
+        _ => Err(Discard::Malformed),
+    }
+}

@@ -28,9 +28,9 @@ use tracing::info;
 use self::auth::Gate;
 use self::proto::admin_server::AdminServer;
 use self::service::AdminService;
-use crate::control::takeovers::Takeovers;
 use crate::mesh::Mesh;
 use crate::shard::paths::PathService;
+use crate::takeover::history::History;
 
 mod auth;
 mod change;
@@ -92,7 +92,7 @@ pub struct AdminContext {
     /// The paths of participants, at any node.
     pub paths: PathService,
     /// Who was taken over.
-    pub takeovers: Takeovers,
+    pub takeovers: History,
 }
 
 /// Who may call.

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::{Shared, text};
 use crate::clock::wall_clock_ms;
-use crate::control::takeovers::Takeover;
+use crate::takeover::history::TakeoverRecord;
 
 mod origin;
 
@@ -180,7 +180,7 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
         let present = state.rooms.get(&name);
         let recent = shared.takeovers.list(None).into_iter().rev();
         let of_room = recent.filter(|takeover| takeover.room == name);
-        let view = |takeover: Takeover| takeover_view(&takeover, present);
+        let view = |takeover: TakeoverRecord| takeover_view(&takeover, present);
         of_room.filter_map(view).take(TAKEOVERS_SHOWN).collect()
     });
     let room = query
@@ -230,7 +230,7 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
 }
 
 /// What this node knows of a takeover; nothing if the participant has left since.
-fn takeover_view(takeover: &Takeover, room: Option<&Arc<Room>>) -> Option<Value> {
+fn takeover_view(takeover: &TakeoverRecord, room: Option<&Arc<Room>>) -> Option<Value> {
     let mut present = room?.participants.values();
     let participant = present
         .find(|participant| participant.sid == takeover.sid && !participant.permission.hidden)?;

@@ -16,15 +16,15 @@ use flotilla_raft::{Group, ProposeError};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use super::takeovers::Takeovers;
 use crate::mesh::{Looks, Mesh};
 use crate::proposal::new_request;
+use crate::takeover::history::History;
 
 /// The watcher.
 pub struct Watch {
     group: Group,
     mesh: Mesh,
-    takeovers: Takeovers,
+    takeovers: History,
     judge: Judge,
     looks: Looks,
     /// Cases that witnesses are being asked about.
@@ -40,7 +40,7 @@ impl Watch {
         node: NodeId,
         group: Group,
         mesh: Mesh,
-        takeovers: Takeovers,
+        takeovers: History,
         config: FailureConfig,
     ) -> Self {
         Self {

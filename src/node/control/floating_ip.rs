@@ -127,12 +127,7 @@ impl Watcher {
             }
         }
         self.keep(now).await;
-        self.keeping
-            .sessions
-            .hub
-            .unmissed()
-            .retain_at(self.keeping.plan.node, &state)
-            .await;
+        self.keeping.sessions.takeover.close_departed(&state).await;
         self.release(now, &wanted.owed).await;
     }
 
@@ -148,7 +143,7 @@ impl Watcher {
     async fn take(&mut self, address: IpAddr) {
         let begun = Instant::now();
         let sessions = self.keeping.sessions.clone();
-        let Some(local) = sessions.moving.insert(address) else {
+        let Some(local) = sessions.takeover.floating_ips.insert(address) else {
             return;
         };
         let taken = self.keeping.method.take(address, true).await;
@@ -172,7 +167,7 @@ impl Watcher {
                 });
             }
             Err(error) => {
-                sessions.moving.remove(address);
+                sessions.takeover.floating_ips.remove(address);
                 if !self.failed.iter().any(|(known, _)| *known == address) {
                     warn!(%address, error = format!("{error:#}"), "an address cannot be taken; trying again");
                 }
@@ -181,7 +176,10 @@ impl Watcher {
                 return;
             }
         }
-        let sessions_found = sessions.go_on_at(address, local).await;
+        let sessions_found = sessions
+            .takeover
+            .restore_on(&sessions.shards, address, local)
+            .await;
         info!(
             %address,
             sessions = sessions_found,
@@ -202,7 +200,7 @@ impl Watcher {
     async fn give(&mut self, address: IpAddr) {
         self.held.retain(|held| held.address != address);
         let sessions = &self.keeping.sessions;
-        if let Some(local) = sessions.moving.remove(address) {
+        if let Some(local) = sessions.takeover.floating_ips.remove(address) {
             for shard in sessions.shards.handles() {
                 shard.send(Order::Close(local)).await;
             }
@@ -243,7 +241,11 @@ impl Watcher {
         let mut due = Vec::new();
         for held in &mut self.held {
             let is_idle = owed.contains(&held.address)
-                && !self.keeping.sessions.hub.unmissed().are_at(held.address);
+                && !self
+                    .keeping
+                    .sessions
+                    .takeover
+                    .is_awaiting_resume_on(held.address);
             if !is_idle {
                 held.idle_since = None;
                 continue;

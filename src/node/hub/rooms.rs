@@ -20,7 +20,6 @@ use tokio::sync::oneshot;
 use crate::inbox::{Inbox, Message};
 use crate::mesh::{Body, Inbound, proto};
 use crate::receipt::{Pending, Receipt};
-use crate::session::handover::Checkpoints;
 
 mod backpressure;
 mod convert;
@@ -78,8 +77,6 @@ impl Outgoing {
 /// The rooms of one node.
 pub struct Rooms {
     node: NodeId,
-    /// What is held of sessions that may have to go on here.
-    checkpoints: Arc<Checkpoints>,
     /// As of the log entry of the last change passed on.
     state: Arc<State>,
     /// Of the last change passed on. Changes that share an entry share the state after all of them, which may be
@@ -222,10 +219,9 @@ impl LocalSession {
 impl Rooms {
     /// None yet.
     #[must_use]
-    pub fn new(node: NodeId, checkpoints: Arc<Checkpoints>) -> Self {
+    pub fn new(node: NodeId) -> Self {
         Self {
             node,
-            checkpoints,
             state: Arc::default(),
             revision: Revision::default(),
             log_time: UnixMillis(0),
@@ -476,10 +472,6 @@ impl Rooms {
                     .get(name)
                     .and_then(|room| room.participants.get(&participant.identity));
                 let former = former.unwrap_or(participant);
-                if !is_here && participant.home != former.home {
-                    self.checkpoints
-                        .note_other_home(&participant.sid, participant.epoch);
-                }
                 if former.presence.rejoins < participant.presence.rejoins {
                     self.replay_rejoined(now, name, participant, age(wall, self.log_time));
                 } else {
@@ -501,7 +493,6 @@ impl Rooms {
                     local.kept.remove(&participant.sid);
                     local.remote_senders.remove(&participant.sid);
                 }
-                self.checkpoints.forget(&participant.sid);
             }
             RoomEvent::Closed(_)
                 if self
@@ -546,7 +537,6 @@ impl Rooms {
                 session.inbox.deliver(Message::Snapshot(state.clone()));
             }
         }
-        self.checkpoints.retain_present(&state);
         self.revision = state.revision;
         let before = std::mem::replace(&mut self.state, state);
         let state = Arc::clone(&self.state);
@@ -739,8 +729,6 @@ impl Rooms {
         for local in self.rooms.values_mut() {
             local.forget_old(now);
         }
-        self.checkpoints
-            .forget_unneeded(now, self.node, &self.state);
     }
 
     /// Who keeps a message that goes to nobody on another node, for the people of this one if it dies: the node
@@ -809,9 +797,8 @@ impl Rooms {
     pub fn receive(&mut self, now: Instant, inbound: Inbound) {
         let from = inbound.from;
         match inbound.body {
-            Body::Checkpoint(checkpoint) => {
-                self.checkpoints.put(checkpoint);
-            }
+            // The caller passes checkpoints to the takeover store.
+            Body::Checkpoint(_) => {}
             Body::Data(data) => self.wait(now, from, Waiting::Data(data)),
             Body::Wanted(wanted) => self.wait(now, from, Waiting::Wanted(wanted)),
             Body::Answered(answered) => {
@@ -831,10 +818,14 @@ impl Rooms {
         }
     }
 
-    /// What is held here of a session that another one, or this one, takes over.
+    /// The hub's part of a claim reply: the participant's reliable messages that this node has.
     #[must_use]
-    pub fn held(&self, now: Instant, name: &RoomName, sid: &ParticipantSid) -> proto::ClaimReply {
-        let held = self.checkpoints.get(sid).unwrap_or_default();
+    pub fn claim_reply(
+        &self,
+        now: Instant,
+        name: &RoomName,
+        sid: &ParticipantSid,
+    ) -> proto::ClaimReply {
         let local = self.rooms.get(name);
         let others = || {
             let sessions = local.map(|local| &local.sessions);
@@ -850,12 +841,6 @@ impl Rooms {
             others().any(|(_, other)| !other.has_just_come(now))
         };
         proto::ClaimReply {
-            served: false,
-            epoch: held.epoch.0,
-            number: held.number,
-            publisher: held.publisher,
-            subscriber: held.subscriber,
-            keepsake: held.keepsake,
             in_room,
             last_sequence: passed.unwrap_or_default(),
             reached: passed.into_iter().chain(kept).max().unwrap_or_default(),

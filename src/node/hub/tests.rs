@@ -19,7 +19,6 @@ use crate::inbox::Outlet;
 use crate::mesh::{Body, Own};
 
 mod backpressure;
-mod checkpoints;
 mod joins;
 mod replay_requests;
 mod standby;
@@ -88,7 +87,7 @@ impl World {
 
     /// What another node knows.
     fn rooms_at(&self, node: NodeId) -> Rooms {
-        let mut rooms = Rooms::new(node, Arc::default());
+        let mut rooms = Rooms::new(node);
         rooms.restart(Instant::now(), WALL, Arc::new(self.state.clone()));
         rooms.take_outgoing();
         rooms
@@ -218,7 +217,7 @@ async fn a_room_of_people_who_have_just_come_says_nothing_of_what_was_passed_on(
     let world = World::new();
     let sender = ParticipantSid("PA_x".into());
     let says = |world: &World| {
-        let held = world.hub.held(&"r".into(), &sender);
+        let held = world.hub.claim_reply(&"r".into(), &sender);
         held.in_room.then_some(held.last_sequence)
     };
     assert_eq!(says(&world), None, "nobody is here");
@@ -240,7 +239,7 @@ async fn a_room_of_people_who_have_just_come_says_nothing_of_what_was_passed_on(
 /// Two changes share an entry of the log; a message is sent between them.
 #[tokio::test]
 async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
-    let mut rooms = Rooms::new(NodeId(1), Arc::default());
+    let mut rooms = Rooms::new(NodeId(1));
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
@@ -311,7 +310,7 @@ async fn what_was_passed_on_before_everybody_left_says_nothing_any_more() {
     let says = |world: &World| {
         let held = world
             .hub
-            .held(&"r".into(), &ParticipantSid("PA_anna".into()));
+            .claim_reply(&"r".into(), &ParticipantSid("PA_anna".into()));
         held.in_room.then_some(held.last_sequence)
     };
     assert_eq!(says(&world), Some(3));

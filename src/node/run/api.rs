@@ -46,7 +46,7 @@ impl Api<'_> {
             sessions: sessions.clone(),
             group: sessions.group.clone(),
             mesh: sessions.hub.mesh().clone(),
-            takeovers: sessions.takeovers.clone(),
+            takeovers: sessions.takeover.history.clone(),
             region_url: self.start.addresses.region_url.clone(),
             joins: api::JoinLimit::new(config.limit.joins_per_second),
             connections: ConnectionIds::default(),
@@ -129,7 +129,7 @@ impl Api<'_> {
             mesh: sessions.hub.mesh().clone(),
             paths: self.paths.clone(),
             media: media_stats(&sessions.shards),
-            takeovers: sessions.takeovers.clone(),
+            takeovers: sessions.takeover.history.clone(),
         };
         let access = admin_access(&self.start.config)?;
         let port = self.admission.grpc("admin", listener);

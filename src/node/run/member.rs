@@ -23,6 +23,8 @@ use crate::regions::Remote;
 use crate::regions::service::RegionService;
 use crate::secret;
 use crate::shard::paths::PathService;
+use crate::takeover::Takeover;
+use crate::takeover::history::History;
 
 /// Longest frame that other nodes may send on the mesh.
 const MESH_MESSAGE_MAX: usize = 4 * 1024 * 1024;
@@ -32,6 +34,7 @@ pub(super) struct Member {
     pub(super) group: Group,
     pub(super) mesh: Mesh,
     pub(super) hub: Hub,
+    pub(super) takeover: Arc<Takeover>,
     pub(super) paths: PathService,
     pub(super) ailing: Ailing,
     pub(super) secret: String,
@@ -88,6 +91,8 @@ impl Member {
         );
         let ailing = Ailing::default();
         let hub = Hub::new(id, mesh.clone(), metrics.clone());
+        let history = History::new(id, metrics.clone());
+        let takeover = Takeover::new(id, group.clone(), hub.clone(), secret.clone(), history);
         let (inbound, arriving) = mpsc::channel(INBOUND_MAX);
         let doorkeeper = Doorkeeper {
             node: id,
@@ -109,7 +114,7 @@ impl Member {
             own,
             inbound,
             doorkeeper,
-            claims: Arc::new(hub.clone()),
+            claims: takeover.clone(),
             mesh: mesh.clone(),
             ailing: ailing.clone(),
             may_crash: config.demo_kill,
@@ -132,6 +137,7 @@ impl Member {
             group,
             mesh,
             hub,
+            takeover,
             paths,
             ailing,
             secret,

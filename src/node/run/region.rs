@@ -25,7 +25,6 @@ use crate::budget::{WriteRate, WriteRates};
 use crate::control::fence::{Fence, FenceConfig};
 use crate::control::health::{self, Outcomes};
 use crate::control::regions::Lead;
-use crate::control::takeovers::Takeovers;
 use crate::control::{
     Follower, detector, detours, drain, floating_ip as moving_addresses, orphans, rebalance,
     register,
@@ -34,7 +33,6 @@ use crate::mesh::{REMOTE_BOUND, software_version};
 use crate::proposal::new_request;
 use crate::regions::Remote;
 use crate::session::Sessions;
-use crate::session::handover::Vault;
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
 
@@ -66,8 +64,7 @@ impl Region {
             group.clone(),
             member.hub.clone(),
             shards.clone(),
-            Vault::new(member.secret.clone()),
-            Takeovers::new(start.id, metrics.clone()),
+            member.takeover.clone(),
             metrics.clone(),
         );
         let outcomes = Outcomes::default();
@@ -79,7 +76,7 @@ impl Region {
             mesh: member.mesh.clone(),
             shards: shards.clone(),
             shard_events: media.events,
-            takeovers: sessions.takeovers.clone(),
+            takeover: member.takeover.clone(),
             outcomes: outcomes.clone(),
             metrics: metrics.clone(),
         };
@@ -202,7 +199,7 @@ impl Region {
             count,
             (signs, bound),
         );
-        let takeovers = self.sessions.takeovers.clone();
+        let takeovers = self.sessions.takeover.history.clone();
         let detection = flotilla_control::liveness::detector::FailureConfig { bound, patience };
         let watch =
             detector::Watch::new(start.id, group.clone(), mesh.clone(), takeovers, detection);

@@ -18,7 +18,7 @@ use crate::proposal::new_request;
 /// How long clients that were asked to move may take before whoever is left moves at once.
 const STRAGGLERS_MAX: Duration = Duration::from_secs(3);
 /// How long a stopping node passes on what clients send that have just moved away.
-const LENT_WAIT_MAX: Duration = Duration::from_secs(3);
+const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// A drain is given up after so long without a leader: the other nodes are stopping as well.
 const UNLED_MAX: Duration = Duration::from_secs(2);
 /// Longest wait for sessions to take leave when the node stops.
@@ -45,10 +45,10 @@ impl Node {
         while self.hub.session_count() > 0 && begun.elapsed() < LEAVE_MAX {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        self.wait_for_lent_paths().await;
+        self.wait_for_proxied_paths().await;
         self.leave_nobody_behind().await;
         // Other nodes now ask the clients of this node's TURN allocations to resume.
-        self.wait_for_lent_paths().await;
+        self.wait_for_proxied_paths().await;
         self.group.shutdown().await;
         self.mesh.stop();
         let ports = [self.stop_cluster_port.take(), self.stop_admin_port.take()];
@@ -119,17 +119,17 @@ impl Node {
     }
 
     /// Clients that have just moved still send by this node, until they have restarted ICE.
-    async fn wait_for_lent_paths(&self) {
+    async fn wait_for_proxied_paths(&self) {
         let begun = Instant::now();
-        while begun.elapsed() < LENT_WAIT_MAX {
-            let mut lent = 0;
+        while begun.elapsed() < PROXY_WAIT_MAX {
+            let mut proxied = 0;
             for shard in self.shards.handles() {
-                lent += shard
+                proxied += shard
                     .inspect()
                     .await
                     .map_or(0, |view| view.stats.paths_proxied);
             }
-            if lent == 0 {
+            if proxied == 0 {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

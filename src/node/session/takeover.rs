@@ -1,40 +1,27 @@
-//! Taking over another node's session, and leaving one's own in a state that others can.
+//! A session's side of a takeover: finds the participant of a resume or rejoin, and connects the
+//! session's task to [`crate::takeover`].
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_media::command::Continuation;
+use flotilla_media::takeover::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::encoding::REGIONS_SINCE;
-use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
+use flotilla_model::id::{Epoch, Identity, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
-use flotilla_raft::FeedError;
 use flotilla_signal::connect::Connect;
-use flotilla_signal::media::{self, Target};
-use flotilla_signal::session::{Adopting, Claimed, Resuming, Session, may_adopt, may_rejoin};
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
+use flotilla_signal::media::{self, Channel, Target};
+use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, may_rejoin};
 use rand::RngCore as _;
 use tracing::info;
 
-use super::unmissed::go_on_orders;
-use super::{CONNECT_MAX, Claim, Sessions, Task, handover, lending};
+use super::{CONNECT_MAX, PendingClaim, Sessions, Task};
 use crate::clock::{wait_until, wall_clock_ms};
-use crate::control::takeovers::Adoption;
-use crate::inbox::{Inbox, Standing};
-use crate::mesh::proto;
-use crate::peers::{SessionKey, Transports};
-use crate::shard::ShardHandle;
+use crate::inbox::{Inbox, Message, Outlet};
+use crate::receipt::Pending;
+use crate::takeover::claim::Claim;
+use crate::takeover::{SessionRef, proxy};
 
-/// How long other nodes are waited for: longer than a former home that does not answer holds its lease.
-/// Who does not answer has its say in the client's de-duplication.
-const CLAIM_MAX: Duration = Duration::from_millis(600);
-/// How long nodes of other regions are waited for, beyond their round trip.
-const CLAIM_REMOTE_MAX: Duration = Duration::from_millis(300);
-/// How long those are that are lost by what the log says. A node that the others have given up and that
-/// lives all the same answers at once, and has the newest checkpoint.
-const CLAIM_LOST_MAX: Duration = Duration::from_millis(20);
 /// How long the log's newest state is waited for when the session is not known here: longer than an election, and not
 /// as long as the 5 s after which SDKs on native code give the answer up. Who has waited in vain joins anew.
 const READ_MAX: Duration = Duration::from_secs(3);
@@ -140,182 +127,13 @@ impl Sessions {
             return None;
         }
         info!(%room, participant = %sid, %former, "taking a session over");
-        let unmissed = self.hub.unmissed().take(sid);
+        let restored = self.takeover.adopt_restored(sid);
         let mut task = self.task(session, single, inbox.clone());
-        if let Some(unmissed) = unmissed {
-            task.key = unmissed.key;
-        }
+        task.key = restored.unwrap_or(task.key);
         task.former = (former, former_epoch);
         task.connect_by = Some(now + CONNECT_MAX);
         task.spawn(outlet);
         Some(inbox)
-    }
-
-    /// Asks everybody for what they hold of a session that this node is the home of now. Connections that
-    /// the former home lends go on at once; the shard knows the session.
-    async fn claim(self: Arc<Self>, claiming: Claiming) -> (Claimed, Transports) {
-        let begun = Instant::now();
-        let Claiming {
-            room, sid, epoch, ..
-        } = &claiming;
-        let epoch = *epoch;
-        let mesh = self.hub.mesh();
-        let asked = self.holders(&claiming).into_iter().map(|(node, within)| {
-            let request = proto::ClaimRequest {
-                room: room.0.clone(),
-                sid: sid.0.clone(),
-                epoch: epoch.0,
-                borrower: self.config.node.0,
-            };
-            let reply = mesh.claim(node, request, within);
-            let given_up = self.given_up(node);
-            async move {
-                tokio::select! {
-                    biased;
-                    reply = reply => Some((node, reply?)),
-                    () = given_up => None,
-                }
-            }
-        });
-        let mut asked: FuturesUnordered<_> = asked.collect();
-        let mut replies = Vec::new();
-        let mut is_lent = false;
-        while let Some(answer) = asked.next().await {
-            let Some((node, reply)) = answer else {
-                continue;
-            };
-            let lent = self.lent(&reply, sid);
-            if !lent.is_empty() && !is_lent && self.accepts_loan(&claiming, node, &reply, &replies)
-            {
-                is_lent = true;
-                self.go_on(&claiming, node, lent).await;
-            }
-            replies.push(reply);
-        }
-        replies.push(self.hub.held(room, sid));
-        let last_sequence = handover::last_sequence(&replies);
-        // Since an earlier term the client may have made new keys.
-        let (_, former_epoch) = claiming.former;
-        let term = former_epoch.term();
-        let newest = handover::newest(&replies, |reply| Epoch(reply.epoch).term() >= term);
-        let transports = newest.map_or_else(Transports::default, |newest| Transports {
-            publisher: self.vault.open_transport(sid, &newest.publisher),
-            subscriber: self.vault.open_transport(sid, &newest.subscriber),
-        });
-        let kept = handover::newest(&replies, |reply| !reply.keepsake.is_empty());
-        let claimed = Claimed {
-            keepsake: kept.and_then(|kept| self.vault.open_keepsake(sid, &kept.keepsake)),
-            last_sequence,
-            acknowledged: handover::acknowledged(&replies),
-        };
-        let has_keys = transports.publisher.is_some() || transports.subscriber.is_some();
-        let how = if is_lent {
-            Adoption::Lent
-        } else if has_keys {
-            Adoption::Imported
-        } else {
-            Adoption::Fresh
-        };
-        self.takeovers.adopted(sid, epoch, how);
-        info!(
-            epoch = epoch.0,
-            elapsed_us = begun.elapsed().as_micros() as u64,
-            served = replies.iter().any(|reply| reply.served),
-            keys = has_keys,
-            lent = is_lent,
-            last_sequence = claimed.last_sequence,
-            acknowledged = claimed.acknowledged,
-            "claimed a session"
-        );
-        (claimed, transports)
-    }
-
-    /// The nodes to ask about a session, each with the time that it has to answer.
-    fn holders(&self, claiming: &Claiming) -> Vec<(NodeId, Duration)> {
-        let (state, mesh) = (self.group.state(), self.hub.mesh());
-        let links = mesh.health();
-        let (former, _) = claiming.former;
-        let mut nodes: BTreeSet<_> = state
-            .nodes_around(&claiming.room, former)
-            .map(|node| node.id)
-            .collect();
-        if !state.nodes.contains_key(&former) {
-            nodes.extend(state.remote_keeper(&claiming.sid, former));
-        }
-        let holders = nodes.into_iter().filter_map(|node| {
-            let link = links.get(&node).filter(|link| link.connected)?;
-            if state.nodes.contains_key(&node) {
-                return Some((node, CLAIM_MAX));
-            }
-            let within = CLAIM_REMOTE_MAX + link.round_trip.unwrap_or_default();
-            (!mesh.is_unreachable(node)).then_some((node, within.min(CLAIM_MAX)))
-        });
-        holders.collect()
-    }
-
-    /// Ends a moment after the log says that a node is lost: its lease had ended before that.
-    async fn given_up(&self, node: NodeId) {
-        let mut feed = self.group.feed();
-        let mut state = Arc::clone(feed.start());
-        while state.node(node).is_some_and(|node| !node.state.is_lost()) {
-            state = match feed.next().await {
-                Ok(change) => Arc::clone(&change.state),
-                Err(FeedError::Lagged(_)) => feed.restart(),
-                Err(FeedError::Stopped) => std::future::pending().await,
-            };
-        }
-        tokio::time::sleep(CLAIM_LOST_MAX).await;
-    }
-
-    /// Whether the session may continue from the loan in `reply`. `others` are the replies before it.
-    fn accepts_loan(
-        &self,
-        claiming: &Claiming,
-        lender: NodeId,
-        reply: &proto::ClaimReply,
-        others: &[proto::ClaimReply],
-    ) -> bool {
-        let own = self.hub.held(&claiming.room, &claiming.sid);
-        let known = others.iter().chain([reply, &own]);
-        let lent_at = Epoch(reply.lent_epoch);
-        let is_current = lending::is_current(lent_at, (claiming.replaced, claiming.epoch), known);
-        if !is_current {
-            info!(%lender, epoch = lent_at.0, "a loan is not used: the participant had another home since");
-        }
-        is_current
-    }
-
-    /// Connections that a former home lends, if this is its answer.
-    fn lent(&self, reply: &proto::ClaimReply, sid: &ParticipantSid) -> Vec<(Target, Continuation)> {
-        let parts = [
-            (Target::Publisher, &reply.lent_publisher),
-            (Target::Subscriber, &reply.lent_subscriber),
-        ];
-        let opened = parts.into_iter();
-        opened
-            .filter_map(|(target, sealed)| Some((target, self.vault.open_lent(sid, sealed)?)))
-            .collect()
-    }
-
-    /// Goes on with connections that the former home lends, before the client has said what it has.
-    async fn go_on(
-        &self,
-        claiming: &Claiming,
-        lender: NodeId,
-        connections: Vec<(Target, Continuation)>,
-    ) {
-        let state = self.group.state();
-        let room = state.rooms.get(&claiming.room);
-        let participant = room.and_then(|room| room.participants.get(&claiming.identity));
-        let is_here = |present: &&Arc<Participant>| {
-            present.sid == claiming.sid && present.home == self.config.node
-        };
-        let Some(participant) = participant.filter(is_here) else {
-            return;
-        };
-        for order in go_on_orders(claiming.key, participant, Some(lender), connections) {
-            claiming.shard.command(order).await;
-        }
     }
 }
 
@@ -331,80 +149,89 @@ fn participant_of<'a>(
     Some((&room.name, room.participants.get(&identity)?))
 }
 
-/// A session that is claimed.
-struct Claiming {
-    room: RoomName,
-    sid: ParticipantSid,
-    identity: Identity,
-    epoch: Epoch,
-    /// The epoch directly before `epoch`, if the session saw the move.
-    replaced: Option<Epoch>,
-    former: (NodeId, Epoch),
-    key: SessionKey,
-    shard: ShardHandle,
-}
-
 impl Task {
-    /// Begins to claim the session.
-    pub(super) async fn claim(&mut self, epoch: Epoch, replaced: Option<Epoch>) -> Claim {
-        self.adopted = Some(epoch);
-        self.attach().await;
-        let claiming = Claiming {
+    fn session_ref(&self, epoch: Epoch) -> SessionRef {
+        SessionRef {
             room: self.session.room().clone(),
-            sid: self.session.sid().clone(),
             identity: self.session.identity().clone(),
+            sid: self.session.sid().clone(),
             epoch,
-            replaced,
-            former: self.former,
             key: self.key,
             shard: self.shard.clone(),
-        };
-        Box::pin(self.node.clone().claim(claiming))
+        }
     }
 
-    /// Media flows again, one way or the other.
+    /// Starts to claim the session from the other nodes.
+    pub(super) async fn claim(&mut self, epoch: Epoch, replaced: Option<Epoch>) -> PendingClaim {
+        self.adopted = Some(epoch);
+        self.attach().await;
+        let (previous_home, previous_epoch) = self.former;
+        let claim = Claim {
+            session: self.session_ref(epoch),
+            previous_home,
+            previous_epoch,
+            replaced,
+        };
+        Box::pin(self.node.takeover.clone().claim_session(claim))
+    }
+
+    /// Records the first media packet after a takeover, in either direction.
     pub(super) fn note_first_packet(&mut self, event: &media::Event) {
         use media::Event::{SubscriptionStarted, TrackStarted};
         if matches!(event, TrackStarted { .. } | SubscriptionStarted { .. })
             && let Some(epoch) = self.adopted.take()
         {
-            let takeovers = &self.node.takeovers;
-            takeovers.first_packet(self.session.sid(), epoch);
+            let history = &self.node.takeover.history;
+            history.first_packet(self.session.sid(), epoch);
         }
     }
 
-    /// The engine says where a connection stands.
-    pub(super) fn keep_standing(&mut self, target: Target, standing: Standing) {
-        let parts = self.node.seal(self.session.sid(), target, standing);
-        self.keep(parts);
-    }
-
-    /// The client wants tracks otherwise than before.
-    pub(super) fn keep_wishes(&mut self) {
-        let sid = self.session.sid();
-        if let Some(keepsake) = self.session.keepsake() {
-            let keepsake = self
-                .node
-                .vault
-                .seal_keepsake(sid, keepsake, wall_clock_ms());
-            self.keep(proto::Checkpoint {
-                keepsake,
-                ..proto::Checkpoint::default()
-            });
+    pub(super) fn checkpoint_connection(&mut self, target: Target, snapshot: ConnectionSnapshot) {
+        if let Some(epoch) = self.session.epoch() {
+            let session = self.session_ref(epoch);
+            self.checkpoints.send_connection(&session, target, snapshot);
         }
     }
 
-    fn keep(&mut self, parts: proto::Checkpoint) {
-        let Some(epoch) = self.session.epoch() else {
+    pub(super) fn checkpoint_session(&mut self) {
+        if let Some((epoch, snapshot)) = self.session.epoch().zip(self.session.snapshot()) {
+            let session = self.session_ref(epoch);
+            self.checkpoints.send_session(&session, &snapshot);
+        }
+    }
+
+    /// If the participant has a new home, closes its connections and proxies their paths.
+    pub(super) async fn start_proxy(&mut self, outlet: &mut Outlet) {
+        let Some(epoch) = self.session.last_epoch().filter(|_| self.attached) else {
             return;
         };
-        let checkpoint = proto::Checkpoint {
-            room: self.session.room().0.clone(),
-            sid: self.session.sid().0.clone(),
-            epoch: epoch.0,
-            ..parts
-        };
-        let node = &self.node;
-        self.kept_at.put(node, self.session.identity(), checkpoint);
+        let (session, takeover) = (self.session_ref(epoch), self.node.takeover.clone());
+        if let Some(new_home) = takeover.new_home(&session) {
+            let snapshots = proxy::start(&session, new_home).await;
+            self.flush_reliable(outlet);
+            takeover.offer_proxy(&session, new_home, &snapshots);
+        }
+    }
+
+    /// Distributes the client's last reliable messages, which the engine has already acknowledged.
+    fn flush_reliable(&mut self, outlet: &mut Outlet) {
+        while let Some(message) = outlet.try_receive() {
+            if let Message::Sent {
+                channel: Channel::Reliable,
+                payload,
+                ..
+            } = message
+            {
+                self.session.take_last_data(&payload);
+            }
+        }
+        while let Some(output) = self.session.poll() {
+            if let Output::Data(data) = output {
+                self.node
+                    .hub
+                    .distribute(self.session.room(), data, Pending::default());
+            }
+        }
+        self.count_discards();
     }
 }

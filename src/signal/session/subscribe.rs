@@ -14,11 +14,11 @@ use flotilla_model::placement;
 use flotilla_model::track::{Kind, Quality, Track};
 use flotilla_model::unit::Size;
 use livekit_protocol as proto;
+use minicbor::{Decode, Encode};
 use prost::Message as _;
 use proto::SubscriptionError;
 use proto::request_response::Reason;
 use proto::signal_response::Message;
-use serde::{Deserialize, Serialize};
 
 use super::core::Core;
 use super::live::Live;
@@ -45,11 +45,16 @@ struct Told {
 }
 
 /// `UpdateTrackSettings` of a track.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
+#[cbor(map)]
 pub(super) struct Wish {
+    #[n(0)]
     enabled: bool,
+    #[n(1)]
     quality: Quality,
+    #[n(2)]
     size: Size,
+    #[n(3)]
     fps_max: u32,
 }
 

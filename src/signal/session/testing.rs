@@ -246,7 +246,7 @@ impl World {
         self.input(
             seat,
             Input::Claimed(Box::new(Claimed {
-                keepsake: None,
+                snapshot: None,
                 last_sequence: 7,
                 acknowledged: 9,
             })),

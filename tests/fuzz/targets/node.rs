@@ -19,7 +19,7 @@ use flotilla_node::mesh::proto::{
     Run, Wanted, link_request,
 };
 use flotilla_node::mesh::{Body, Inbound};
-use flotilla_node::session::handover::Checkpoints;
+use flotilla_node::takeover::store::Store;
 use flotilla_raft::Change;
 use prost::Message;
 
@@ -76,6 +76,7 @@ struct Here {
     state: State,
     requests: u128,
     rooms: Rooms,
+    store: Store,
     outlets: Vec<Outlet>,
     signs: SignBook,
 }
@@ -103,7 +104,8 @@ impl Here {
             now,
             state: State::default(),
             requests: 0,
-            rooms: Rooms::new(NodeId(1), Arc::new(Checkpoints::default())),
+            rooms: Rooms::new(NodeId(1)),
+            store: Store::new(NodeId(1)),
             outlets: Vec::new(),
             signs: SignBook::default(),
         };
@@ -141,6 +143,7 @@ impl Here {
             before,
             state: Arc::new(self.state.clone()),
         });
+        self.store.handle_events(&change.before, &change.events);
         self.rooms.pass_on(self.now, WALL, &change);
     }
 
@@ -166,7 +169,10 @@ impl Here {
                     && let Some(link_request::Message::Frame(Frame { body, .. })) = request.message
                     && let Some(body) = body
                 {
-                    self.rooms.receive(self.now, Inbound { from, boot, body });
+                    match body {
+                        Body::Checkpoint(checkpoint) => self.store.put(self.now, checkpoint),
+                        body => self.rooms.receive(self.now, Inbound { from, boot, body }),
+                    }
                 }
             }
             1 => {
@@ -179,7 +185,8 @@ impl Here {
             }
             5 => {
                 let sid = sid(NAMES[draw.number(NAMES.len())]);
-                let _ = self.rooms.held(self.now, &"r".into(), &sid);
+                let reply = self.rooms.claim_reply(self.now, &"r".into(), &sid);
+                let _ = self.store.complete_reply(&sid, reply);
             }
             6 => {
                 let name = NAMES[draw.number(NAMES.len())];

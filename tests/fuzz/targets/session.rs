@@ -380,7 +380,7 @@ impl World {
             4 => self.input(seat, Input::Media(media::Event::Lost)),
             5 => {
                 let claimed = Claimed {
-                    keepsake: None,
+                    snapshot: None,
                     last_sequence: draw.u32(),
                     acknowledged: u32::from(draw.byte()),
                 };

@@ -56,10 +56,10 @@ impl Invariant for None {
                     "node {id} has a peer of session {key}, which is gone"
                 ));
             }
-            if process.checkpoints.len() > people.len() {
+            if process.checkpoints.checkpoint_count() > people.len() {
                 return Err(format!(
                     "node {id} keeps parts of {} sessions, {} people are there",
-                    process.checkpoints.len(),
+                    process.checkpoints.checkpoint_count(),
                     people.len()
                 ));
             }

@@ -40,7 +40,7 @@ impl Call {
                 role,
                 negotiated_channels: false,
                 proxy: Some(NodeId(from as u64 + 1)),
-                from: Box::new(proxied.expect("it is connected").parse()),
+                from: Box::new(proxied.expect("it is connected").parse().expect("complete")),
             };
             self.world.command(to, order);
         }

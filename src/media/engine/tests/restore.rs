@@ -8,15 +8,15 @@ use crate::takeover::snapshot::{JUMP, PathSnapshot, SENT_MAX};
 impl Call {
     /// An engine dies, another takes its address and goes on from the last checkpoints.
     fn move_floating_ip(&mut self, from: usize, to: usize) {
-        let continuations = [self.alice, self.bob].map(|client| {
-            let continuation = self.world.continuation(client);
-            (client, continuation.expect("checkpoints say all"))
+        let snapshots = [self.alice, self.bob].map(|client| {
+            let snapshot = self.world.standby_snapshot(client);
+            (client, snapshot.expect("checkpoints say all"))
         });
         self.world.dead.push(from);
         for address in 0..to {
             self.world.moved.insert(address, to);
         }
-        for (client, continuation) in continuations {
+        for (client, snapshot) in snapshots {
             let role = if client == self.alice {
                 self.kinds.publisher()
             } else {
@@ -28,7 +28,7 @@ impl Call {
                 role,
                 negotiated_channels: false,
                 proxy: None,
-                from: Box::new(continuation.parse()),
+                from: Box::new(snapshot),
             };
             self.world.command(to, order);
         }
@@ -145,13 +145,13 @@ fn nothing_is_sent_beyond_what_a_checkpoint_allows() {
     let mut call = Call::within(Kinds::V1, World::moving(1));
     call.play(0..60);
     let bob = PeerId(call.bob as u64);
-    let passage = |call: &Call| -> PathSnapshot {
+    let path = |call: &Call| -> PathSnapshot {
         call.world
-            .continuation(call.bob)
+            .standby_snapshot(call.bob)
             .expect("a checkpoint")
-            .passage
+            .path
     };
-    let told: Vec<_> = passage(&call)
+    let told: Vec<_> = path(&call)
         .streams
         .iter()
         .map(|s| (s.ssrc, s.index))

@@ -10,7 +10,7 @@ use super::*;
 use crate::command::{Quirks, Restore};
 use crate::peer::dtls::Fingerprint;
 use crate::rtp::rtcp::{Packet, packets};
-use crate::takeover::snapshot::TransportSnapshot;
+use crate::takeover::snapshot::{decode, encode};
 
 const V0_VIDEO_CID: &str = "b86d86f1-3479-4e06-b430-7fce90dad66f";
 const V0_AUDIO_CID: &str = "9087e8d2-2268-4e86-8fba-7cab58891f06";
@@ -757,7 +757,7 @@ fn unusable_restores_are_refused_or_done_without() {
         );
     }
     // The snapshot of another session: its client has another certificate.
-    let bytes = call.world.snapshot(call.bob).expect("there").to_bytes();
+    let bytes = encode(&call.world.snapshot(call.bob).expect("there"));
     let mut other = bytes.clone();
     let fingerprint = answer.split("sha-256 ").nth(1);
     let fingerprint = fingerprint.and_then(|rest| rest.split("\r\n").next());
@@ -769,7 +769,7 @@ fn unusable_restores_are_refused_or_done_without() {
         .expect("the client's certificate is part of it");
     other[at] ^= 1;
     let restore = Restore {
-        transport: Some(TransportSnapshot::from_bytes(&other).expect("reads")),
+        transport: Some(decode(&other).expect("reads")),
         descriptions: None,
         channels: Vec::new(),
         sequence: 0,
@@ -801,7 +801,7 @@ proptest! {
                 let v0 = Call::new(Kinds::V0);
                 let v0 = v0.world.clients[v0.bob].agreed.clone().expect("agreed");
                 let snapshot = bytes.world.snapshot(bytes.bob).expect("there");
-                (snapshot.to_bytes(), [v0, v1])
+                (encode(&snapshot), [v0, v1])
             };
         }
         let (mut snapshot, descriptions) = SAMPLES.with(Clone::clone);
@@ -834,7 +834,7 @@ proptest! {
         }
         let channels = [Channel::Reliable, Channel::Lossy, Channel::DataTrack, Channel::Lossy];
         let restore = Restore {
-            transport: TransportSnapshot::from_bytes(&snapshot).ok(),
+            transport: decode(&snapshot).ok(),
             descriptions: Some((offer.into(), answer.into())),
             channels: channels.into_iter().zip(streams).collect(),
             sequence: 0,

@@ -15,7 +15,7 @@ use flotilla_model::track::{Kind, Layer, Quality, Source, Track, TrackCodec};
 use flotilla_model::unit::Size;
 use rtc_dtls::extension::extension_use_srtp::SrtpProtectionProfile;
 
-use crate::command::{Command, Continuation, PeerId, PeerRole, Quirks, Restore, Settings};
+use crate::command::{Command, PeerId, PeerRole, Quirks, Restore, Settings};
 use crate::engine::{Engine, EngineConfig};
 use crate::event::Event;
 use crate::path::{Local, Path, PathKind};
@@ -25,8 +25,9 @@ use crate::peer::ice::{self, Credentials};
 use crate::peer::sctp;
 use crate::peer::sdp::{self, Description};
 use crate::peer::srtp::{Profile, SrtpReceiver, SrtpSender, server_ends};
-use crate::takeover::snapshot::PathSnapshot;
-use crate::takeover::snapshot::TransportSnapshot;
+use crate::takeover::snapshot::{
+    ConnectionSnapshot, ParsedSnapshot, TransportSnapshot, decode, encode,
+};
 
 /// In the order of Chromium.
 const PROFILES: [SrtpProtectionProfile; 2] = [
@@ -205,38 +206,28 @@ impl World {
     /// The newest checkpoint of a client's connection.
     pub(super) fn snapshot(&self, client: usize) -> Option<TransportSnapshot> {
         self.events.iter().rev().find_map(|(_, event)| match event {
-            Event::Checkpoint { peer, snapshot, .. } if *peer == PeerId(client as u64) => {
-                Some((**snapshot).clone())
+            Event::Checkpoint { peer, snapshot } if *peer == PeerId(client as u64) => {
+                Some(snapshot.transport.clone())
             }
             _ => None,
         })
     }
 
-    /// What the newest checkpoints say of a client's connection to whoever goes on with it.
-    pub(super) fn continuation(&self, client: usize) -> Option<Continuation> {
+    /// A client's connection as a standby assembles it from the newest checkpoints.
+    pub(super) fn standby_snapshot(&self, client: usize) -> Option<ParsedSnapshot> {
         let events = self.events.iter().zip(&self.happened_at).rev();
-        let of_client = events.filter_map(|((_, event), at)| match event {
-            Event::Checkpoint {
-                peer,
-                snapshot,
-                passage,
-                descriptions,
-            } if *peer == PeerId(client as u64) => Some((at, snapshot, passage, descriptions)),
+        let mut of_client = events.filter_map(|((_, event), at)| match event {
+            Event::Checkpoint { peer, snapshot } if *peer == PeerId(client as u64) => {
+                Some((at, snapshot))
+            }
             _ => None,
         });
-        let (at, snapshot, passage, _) = of_client.clone().next()?;
-        let descriptions = of_client
-            .filter_map(|(.., descriptions)| descriptions.clone())
-            .next()?;
-        // As the shell carries it.
-        let passage = PathSnapshot::from_bytes(&passage.as_ref()?.to_bytes()).expect("our own");
-        Some(Continuation {
-            transport: (**snapshot).clone(),
-            passage: passage
-                .heard_by(LOCAL_OF_MOVED)
-                .aged(self.now.saturating_duration_since(*at)),
-            descriptions: *descriptions,
-        })
+        let (at, newest) = of_client.clone().next()?;
+        let mut snapshot: ConnectionSnapshot = decode(&encode(newest)).expect("decodes");
+        let age = self.now.saturating_duration_since(*at);
+        snapshot.path = Some(snapshot.path?.with_local(LOCAL_OF_MOVED).aged(age));
+        snapshot.descriptions = of_client.find_map(|(_, earlier)| earlier.descriptions.clone());
+        snapshot.parse()
     }
 
     /// Answers the newest offer to a v0 subscriber, once it is there.

@@ -4,8 +4,8 @@
 //! which holds the client's whole certificate. It is taken apart here into what matters and put
 //! together again; the mirrored structure is checked against the library by a test.
 
+use minicbor::{Decode, Encode};
 use rkyv::rancor;
-use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
 use super::Fingerprint;
@@ -14,25 +14,32 @@ use super::Fingerprint;
 const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 /// The epoch of the keys that a handshake agrees on; there is no second one.
 const EPOCH: u16 = 1;
-/// Set in the number of the cipher suite if the node is the DTLS client. No registered suite has this
-/// bit. A release that knows no such sessions refuses the suite, and begins a handshake instead.
-const IS_ACTIVE: u16 = 0x2000;
 
 /// An established session that can continue elsewhere. It holds the master secret: never to be
 /// written in the clear.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
 pub struct DtlsSnapshot {
-    /// IANA's number, with [`IS_ACTIVE`].
+    /// IANA's number.
+    #[n(0)]
     cipher_suite: u16,
+    #[n(1)]
     srtp_profile: u16,
+    #[cbor(n(2), with = "minicbor::bytes")]
     server_random: [u8; 32],
+    #[cbor(n(3), with = "minicbor::bytes")]
     client_random: [u8; 32],
-    /// In halves, because that is as long as arrays may be.
-    master_secret: [[u8; 24]; 2],
+    #[cbor(n(4), with = "minicbor::bytes")]
+    master_secret: [u8; 48],
     /// Number of the next record to send.
+    #[n(5)]
     sequence: u64,
     /// SHA-256 of the certificate of the client, whichever DTLS role it has.
+    #[cbor(n(6), with = "minicbor::bytes")]
     client: [u8; 32],
+    /// The node is the DTLS client.
+    #[n(7)]
+    is_active: bool,
 }
 
 impl Drop for DtlsSnapshot {
@@ -76,26 +83,23 @@ impl DtlsSnapshot {
         aligned.extend_from_slice(exported);
         let state = rkyv::from_bytes::<LibraryState, rancor::Error>(&aligned).ok()?;
         aligned.as_mut_slice().zeroize();
-        if state.local_epoch != EPOCH
-            || state.remote_epoch != EPOCH
-            || state.cipher_suite_id & IS_ACTIVE != 0
-        {
+        if state.local_epoch != EPOCH || state.remote_epoch != EPOCH {
             return None;
         }
-        let (server_random, client_random, role) = if state.is_client {
-            (state.remote_random, state.local_random, IS_ACTIVE)
+        let (server_random, client_random) = if state.is_client {
+            (state.remote_random, state.local_random)
         } else {
-            (state.local_random, state.remote_random, 0)
+            (state.local_random, state.remote_random)
         };
-        let (front, back) = state.master_secret.split_at_checked(24)?;
         Some(Self {
-            cipher_suite: state.cipher_suite_id | role,
+            cipher_suite: state.cipher_suite_id,
             srtp_profile: state.srtp_protection_profile,
             server_random,
             client_random,
-            master_secret: [front.try_into().ok()?, back.try_into().ok()?],
+            master_secret: state.master_secret.as_slice().try_into().ok()?,
             sequence: state.sequence_number,
             client: client.0,
+            is_active: state.is_client,
         })
     }
 
@@ -114,8 +118,8 @@ impl DtlsSnapshot {
             remote_epoch: EPOCH,
             local_random,
             remote_random,
-            cipher_suite_id: self.cipher_suite & !IS_ACTIVE,
-            master_secret: self.master_secret.as_flattened().to_vec(),
+            cipher_suite_id: self.cipher_suite,
+            master_secret: self.master_secret.to_vec(),
             sequence_number: self.sequence,
             srtp_protection_profile: self.srtp_profile,
             peer_certificates: Vec::new(),
@@ -129,7 +133,7 @@ impl DtlsSnapshot {
 
     /// The node is the DTLS client.
     pub(in crate::peer) const fn is_active(&self) -> bool {
-        self.cipher_suite & IS_ACTIVE != 0
+        self.is_active
     }
 
     /// The client's certificate.

@@ -339,8 +339,8 @@ fn a_session_that_the_node_began_continues_on_another() {
     net.server.send(net.now, b"before").expect("connected");
     let snapshot = net.server.export().expect("connected");
     net.settle();
-    let encoded = postcard::to_stdvec(&snapshot).expect("encodes");
-    let snapshot = postcard::from_bytes(&encoded).expect("decodes");
+    let encoded = minicbor::to_vec(&snapshot).expect("encodes");
+    let snapshot = minicbor::decode(&encoded).expect("decodes");
     net.server = Dtls::import(net.now, certificate(), &snapshot, 1 << 24).expect("imports");
     assert!(net.server.is_active());
     assert_eq!(
@@ -590,11 +590,11 @@ fn broken_snapshots_are_refused() {
     for len in 0..written.len() {
         assert_eq!(DtlsSnapshot::read(&written[..len], client), None, "{len}");
     }
-    let encoded = postcard::to_stdvec(&snapshot).expect("encodes");
+    let encoded = minicbor::to_vec(&snapshot).expect("encodes");
     for at in 0..encoded.len() {
         let mut changed = encoded.clone();
         changed[at] ^= 0xff;
-        if let Ok(changed) = postcard::from_bytes::<DtlsSnapshot>(&changed) {
+        if let Ok(changed) = minicbor::decode::<DtlsSnapshot>(&changed) {
             let _ = Dtls::import(now, certificate(), &changed, 0);
         }
     }

@@ -384,18 +384,18 @@ fn an_agent_is_restored_from_a_path_snapshot() {
     let timeouts = IceTimeouts::default();
     let client = SocketAddr::from(([192, 0, 2, 7], 5000));
     let mut before = IceAgent::new(timeouts, &mut rng);
-    assert!(before.passage().is_none(), "there is no path");
+    assert!(before.path_snapshot().is_none(), "there is no path");
     before.set_remote(now, "them");
     let credentials = before.local().clone();
     let check = Check::new(&credentials, true).bytes();
     before
         .handle(now, Path::new(client, PathKind::Udp(1)), &check)
         .expect("valid");
-    let passage = before.passage().expect("a path");
-    assert_eq!((passage.client, passage.local()), (client, Some(1)));
+    let path = before.path_snapshot().expect("a path");
+    assert_eq!((path.client, path.local()), (client, Some(1)));
 
     // At the other node the address has another number.
-    let mut after = IceAgent::restore(now, timeouts, &passage.heard_by(3));
+    let mut after = IceAgent::restore(now, timeouts, &path.with_local(3));
     let heard = Path::new(client, PathKind::Udp(3));
     assert_eq!(after.remote(), Some(heard));
     assert!(after.knows(heard) && !after.knows(client.into()));

@@ -14,6 +14,7 @@ use crate::peer::dtls;
 use crate::peer::ice::request_ufrag;
 use crate::peer::ice::tests::Check;
 use crate::peer::{sctp, srtp};
+use crate::takeover::snapshot::{decode, encode};
 
 const PROFILES: [SrtpProtectionProfile; 2] = [
     SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80,
@@ -315,8 +316,8 @@ fn the_dtls_role_stays_over_descriptions_restarts_and_nodes() {
             call.server.set_remote(call.now, &again).expect("fits");
             assert_eq!(call.server.setup(), ours);
         }
-        let snapshot = call.server.export().expect("connected").to_bytes();
-        let snapshot = TransportSnapshot::from_bytes(&snapshot).expect("reads");
+        let snapshot = encode(&call.server.export().expect("connected"));
+        let snapshot = decode(&snapshot).expect("reads");
         let skip = Skip {
             records: 1 << 24,
             rtcp: 1000,
@@ -477,9 +478,9 @@ fn a_session_continues_on_another_node() {
     let snapshot = call.server.export().expect("connected");
     assert_eq!(snapshot.sent(), [77]);
     assert_eq!(snapshot.shown(), plan_fingerprint());
-    let bytes = snapshot.to_bytes();
+    let bytes = encode(&snapshot);
     assert!(bytes.len() < 250, "{}", bytes.len());
-    let snapshot = TransportSnapshot::from_bytes(&bytes).expect("reads");
+    let snapshot = decode(&bytes).expect("reads");
 
     let skip = Skip {
         records: 1 << 24,

@@ -12,12 +12,12 @@ use flotilla_model::track::{Kind, Source, Track};
 use super::proto;
 use super::proto::event::What;
 use super::relay_stats::Live;
-use crate::control::takeovers::Takeover;
+use crate::takeover::history::TakeoverRecord;
 
 /// Most routes told with a change of a room's routes.
 const ROUTES_TOLD_MAX: usize = 1000;
 
-pub(super) fn takeover(takeover: &Takeover) -> proto::Takeover {
+pub(super) fn takeover(takeover: &TakeoverRecord) -> proto::Takeover {
     proto::Takeover {
         number: takeover.number,
         room: takeover.room.to_string(),

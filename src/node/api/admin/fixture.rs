@@ -18,9 +18,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::{AdminAccess, AdminContext, AdminError, serve};
-use crate::control::takeovers::Takeovers;
 use crate::mesh::{Mesh, Own};
 use crate::shard::paths::PathService;
+use crate::takeover::history::History;
 use crate::telemetry::Metrics;
 
 /// The admin token that the port accepts.
@@ -31,7 +31,7 @@ pub struct Port {
     /// The Raft group.
     pub group: Group,
     /// The takeover history.
-    pub takeovers: Takeovers,
+    pub takeovers: History,
     /// The listening address.
     pub address: SocketAddr,
     stop: oneshot::Sender<()>,
@@ -60,7 +60,7 @@ impl Port {
             NodeLimits::default().timeouts(),
             metrics.for_ports(),
         );
-        let takeovers = Takeovers::new(NodeId(1), metrics);
+        let takeovers = History::new(NodeId(1), metrics);
         let own = Own {
             node: NodeId(1),
             boot: flotilla_model::id::BootId(1),

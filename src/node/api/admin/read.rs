@@ -14,8 +14,8 @@ use super::page::Pager;
 use super::relay_stats::Live;
 use super::service::{AdminService, needed};
 use super::{convert, proto};
-use crate::control::takeovers::Takeover;
 use crate::mesh::proto::PathInUse;
+use crate::takeover::history::TakeoverRecord;
 
 impl AdminService {
     pub(super) fn status(&self) -> proto::GetStatusResponse {
@@ -134,7 +134,7 @@ impl AdminService {
     ) -> Result<proto::ListTakeoversResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
         // As text the numbers keep their order.
-        let key = |takeover: &Takeover| format!("{:020}", takeover.number);
+        let key = |takeover: &TakeoverRecord| format!("{:020}", takeover.number);
         let all = self.context.takeovers.list(None);
         let all = all
             .iter()

@@ -38,7 +38,7 @@ async fn a_room_on_one_node_has_a_keeper() {
         kept.receive(now, inbound(1, outgoing.body));
     }
     assert!(is_safe.load(Ordering::Relaxed));
-    let held = kept.held(now, &"r".into(), &"PA_anna".into());
+    let held = kept.claim_reply(now, &"r".into(), &"PA_anna".into());
     let numbers = (held.in_room, held.last_sequence, held.reached);
     assert_eq!(numbers, (false, 0, 2), "it has nobody to pass it on to");
     let change = world.apply(Command::NodeLost {

@@ -21,7 +21,7 @@ use flotilla_model::id::{Epoch, RoomName, TrackSid, UnixMillis};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use livekit_protocol as proto;
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use super::rejoin;
 use super::reorder::Early;
@@ -54,9 +54,11 @@ pub struct Adopting {
 }
 
 /// What a session holds besides the replicated record, for the node that goes on with it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
-pub struct Keepsake {
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
+#[cbor(map)]
+pub struct SessionSnapshot {
     /// How the client wants to receive tracks.
+    #[n(0)]
     wishes: BTreeMap<TrackSid, Wish>,
 }
 
@@ -145,17 +147,17 @@ impl Session {
 
     /// What the next home needs besides the record; `None` if there is nothing to go on with.
     #[must_use]
-    pub fn keepsake(&self) -> Option<Keepsake> {
+    pub fn snapshot(&self) -> Option<SessionSnapshot> {
         let Phase::Live(live) = &self.phase else {
             return None;
         };
-        Some(Keepsake {
+        Some(SessionSnapshot {
             wishes: live.subscribed.wishes().clone(),
         })
     }
 
-    /// Whether [`Self::keepsake`] has changed in what nobody else knows, since this was asked last.
-    pub fn take_keepsake_changed(&mut self) -> bool {
+    /// Whether [`Self::snapshot`] has changed in what nobody else knows, since this was asked last.
+    pub fn take_snapshot_changed(&mut self) -> bool {
         match &mut self.phase {
             Phase::Live(live) => live.subscribed.take_changed(),
             _ => false,
@@ -367,9 +369,9 @@ impl Adoption {
 
 impl Live {
     fn take_over(&mut self, claimed: Claimed, data: VecDeque<Arc<DataOut>>, bytes: usize) {
-        let keepsake = claimed.keepsake.unwrap_or_default();
+        let snapshot = claimed.snapshot.unwrap_or_default();
         self.published = Published::of(&self.me);
-        self.subscribed.set_wishes(keepsake.wishes);
+        self.subscribed.set_wishes(snapshot.wishes);
         // What was on its way to the client may have been lost with the former home: only the client
         // can say what it has, and does in `sync_state`.
         let own = |number: u32| number.saturating_sub(rejoin::sequence_offset(&self.me));

@@ -477,11 +477,11 @@ fn how_tracks_are_wanted_moves_along() {
     let alice = world.enter("alice");
     let bob = world.enter("bob");
     let track = world.publish(bob, camera());
-    let keepsake = |session: &mut Session| {
-        let changed = session.take_keepsake_changed();
-        changed.then(|| session.keepsake().expect("it is in the room"))
+    let snapshot = |session: &mut Session| {
+        let changed = session.take_snapshot_changed();
+        changed.then(|| session.snapshot().expect("it is in the room"))
     };
-    assert!(keepsake(&mut world.seats[alice].session).is_none());
+    assert!(snapshot(&mut world.seats[alice].session).is_none());
     world.ask(
         alice,
         Asked::TrackSetting(proto::UpdateTrackSettings {
@@ -490,12 +490,12 @@ fn how_tracks_are_wanted_moves_along() {
             ..proto::UpdateTrackSettings::default()
         }),
     );
-    let kept = keepsake(&mut world.seats[alice].session).expect("changed");
-    assert!(keepsake(&mut world.seats[alice].session).is_none());
+    let kept = snapshot(&mut world.seats[alice].session).expect("changed");
+    assert!(snapshot(&mut world.seats[alice].session).is_none());
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
     let claimed = Claimed {
-        keepsake: Some(kept.clone()),
+        snapshot: Some(kept.clone()),
         last_sequence: 0,
         acknowledged: 0,
     };
@@ -508,7 +508,7 @@ fn how_tracks_are_wanted_moves_along() {
         "unexpected: {media:?}"
     );
     assert_eq!(
-        keepsake(&mut world.seats[next].session),
+        snapshot(&mut world.seats[next].session),
         Some(kept),
         "and on to the next"
     );

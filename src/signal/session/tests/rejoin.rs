@@ -108,7 +108,7 @@ fn a_track_keeps_its_sid_if_it_is_published_again_in_time() {
 fn the_new_client_inherits_no_wishes_and_no_restriction() {
     let (mut world, first) = call();
     let second = world.rejoin(first);
-    assert!(world.seats[second].session.take_keepsake_changed());
+    assert!(world.seats[second].session.take_snapshot_changed());
     assert!(may_rejoin(&claims("alice"), alice(&world)));
     world.ask(second, Asked::SubscriptionPermission(Default::default()));
     assert!(!may_rejoin(&claims("alice"), alice(&world)));
@@ -125,7 +125,7 @@ fn a_takeover_after_a_rejoin_asks_the_client_for_its_messages() {
     world.input(
         next,
         Input::Claimed(Box::new(Claimed {
-            keepsake: None,
+            snapshot: None,
             last_sequence: 7,
             acknowledged,
         })),
@@ -145,7 +145,7 @@ fn a_client_that_resumes_during_the_verdict_on_its_node_is_not_awaited() {
     });
     assert!(alice(&world).presence.awaits_client);
     let claimed = Claimed {
-        keepsake: None,
+        snapshot: None,
         last_sequence: 0,
         acknowledged: 0,
     };

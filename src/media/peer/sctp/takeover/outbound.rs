@@ -35,7 +35,7 @@ impl Outbound {
         let start = state.sent.wrapping_add(TSN_SKIP);
         Self {
             start,
-            pending_skips: state.pending_skips(),
+            pending_skips: state.pending_skips,
             tsn: start.wrapping_sub(initial),
             streams: ids
                 .map(|id| (id, state.next_ssn(id).wrapping_add(SSN_SKIP)))
@@ -47,7 +47,7 @@ impl Outbound {
     /// Marks in a ledger what is skipped.
     pub(super) fn skip(&self, state: &mut AssociationState) {
         state.sent = self.skipped_to(0);
-        state.add_pending_skip();
+        state.pending_skips = state.pending_skips.saturating_add(1);
         for (id, first) in &self.streams {
             state.skip_ssn(*id, *first);
         }

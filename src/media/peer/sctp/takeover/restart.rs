@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
-use super::tracker::NO_STREAM;
 use crate::command::Channel;
 use crate::peer::sctp::{
     CHANNELS, PEER, PreviousAssociation, Sctp, Session, contain, transport_config,
 };
 
+/// The stream id that no data channel has (RFC 8832 §3).
+const NO_STREAM: u16 = u16::MAX;
 /// First repetition; the time doubles with each.
 const REPEAT_MIN: Duration = Duration::from_millis(150);
 /// From here on the library's own timer is as good.

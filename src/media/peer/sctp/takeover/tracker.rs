@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::peer::sctp::wire::{
     self, COOKIE_ECHO, Chunk, Data, FORWARD_TSN, INIT, INIT_ACK, RE_CONFIG, RESET_OUTGOING, SACK,
@@ -15,8 +15,6 @@ use crate::peer::sctp::wire::{
 
 /// Streams whose sequence numbers are kept: a client has three channels.
 const STREAMS_MAX: usize = 16;
-/// The stream id that no data channel has (RFC 8832 §3).
-pub(crate) const NO_STREAM: u16 = u16::MAX;
 /// Most skips of earlier nodes that a node repeats. They share one packet, with up to 20 bytes each.
 pub(crate) const PENDING_SKIPS_MAX: u16 = 8;
 /// Handshakes that may be under way at once.
@@ -28,27 +26,39 @@ const SUPPORTED_EXTENSIONS: u16 = 0x8008;
 const FORWARD_TSN_SUPPORTED: u16 = 0xc000;
 
 /// An established association.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+#[cbor(map)]
 pub(crate) struct AssociationState {
     /// Tag of the packets that the client sends.
+    #[n(0)]
     pub(crate) our_tag: u32,
     /// Tag of those that it receives.
+    #[n(1)]
     pub(crate) client_tag: u32,
     /// The client understands FORWARD TSN.
+    #[n(2)]
     pub(crate) skips: bool,
     /// Streams that the client may send on, and that it takes.
+    #[n(3)]
     pub(crate) client_streams: (u16, u16),
     /// Bytes that it takes ahead.
+    #[n(4)]
     pub(crate) window: u32,
     /// Highest TSN sent to it.
+    #[n(5)]
     pub(crate) sent: u32,
     /// Highest TSN up to which it was told that everything arrived.
+    #[n(6)]
     pub(crate) acknowledged: u32,
     /// Number of our next RE-CONFIG request.
+    #[n(7)]
     pub(crate) next_request: u32,
-    /// Next sequence number of each of our streams. The entry of [`NO_STREAM`] counts pending skips instead,
-    /// because former releases could not read a loan with another field here.
+    /// Next sequence number of each of our streams.
+    #[n(8)]
     pub(crate) streams: Vec<(u16, u16)>,
+    /// Number of consecutive homes that sent a skip which the client has not acknowledged.
+    #[n(9)]
+    pub(crate) pending_skips: u16,
 }
 
 impl AssociationState {
@@ -59,17 +69,7 @@ impl AssociationState {
 
     /// Whether another node can continue the association. If not, that node restarts it.
     pub(crate) fn is_restorable(&self) -> bool {
-        self.skips && self.pending_skips() <= PENDING_SKIPS_MAX
-    }
-
-    /// How many nodes in a row sent a skip without seeing the client acknowledge it.
-    pub(crate) fn pending_skips(&self) -> u16 {
-        self.next_ssn(NO_STREAM)
-    }
-
-    /// Counts a skip that is on its way to the client.
-    pub(crate) fn add_pending_skip(&mut self) {
-        self.skip_ssn(NO_STREAM, self.pending_skips().saturating_add(1));
+        self.skips && self.pending_skips <= PENDING_SKIPS_MAX
     }
 
     /// Next sequence number of a stream of ours.
@@ -132,7 +132,7 @@ impl AssociationTracker {
     /// The client has acknowledged this node's skip, and with it all earlier ones.
     pub(crate) fn clear_pending_skips(&mut self) {
         if let Some(state) = &mut self.state {
-            state.streams.retain(|(id, _)| *id != NO_STREAM);
+            state.pending_skips = 0;
         }
     }
 
@@ -211,6 +211,7 @@ impl AssociationTracker {
             acknowledged: handshake.client_first.wrapping_sub(1),
             next_request: ours.first,
             streams: Vec::with_capacity(STREAMS_MAX),
+            pending_skips: 0,
         });
     }
 }

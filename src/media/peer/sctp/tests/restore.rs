@@ -280,7 +280,7 @@ fn skips_that_the_client_may_have_missed_are_repeated() {
             link.received.clear();
             link.talk();
             assert_eq!(link.browser.restarts, 0, "{delivered} of {servers}");
-            assert_eq!(link.state().pending_skips(), 0);
+            assert_eq!(link.state().pending_skips, 0);
         }
     }
 }
@@ -293,7 +293,7 @@ fn too_many_pending_skips_restart_the_association_at_once() {
     link.settle();
     link.talk();
     assert_eq!(link.browser.restarts, 1);
-    assert_eq!(link.state().pending_skips(), 0);
+    assert_eq!(link.state().pending_skips, 0);
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn a_count_that_a_former_release_did_not_clear_does_no_harm() {
     link.talk();
     link.settle();
     let mut state = link.state();
-    state.add_pending_skip();
+    state.pending_skips += 1;
     link.take_over(state, 0, DELAY);
     link.talk();
     assert_eq!(link.browser.restarts, 0);

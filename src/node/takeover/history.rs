@@ -1,8 +1,8 @@
-//! Who was taken over from whom, why, and how long each step took: the record of this node.
+//! This node's record of recent takeovers: their cause, their mode, and the time of each step.
 //!
 //! ```text
 //! failure ─ detected(node) ─┐
-//! feed ─ decided(change) ───┼─ Takeovers ─ admin ListTakeovers, metrics, log lines
+//! feed ─ decided(change) ───┼─ History ─ admin ListTakeovers, metrics, log lines
 //! session ─ adopted, first packet ─┘
 //! ```
 //! Every node sees every decision in the log; detection is known to the node that proposed it,
@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use flotilla_control::takeover::{Mode, Trigger, choose_mode};
 use flotilla_model::State;
 use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::event::{Event, RoomEvent};
@@ -70,35 +71,9 @@ impl Cause {
     }
 }
 
-/// How a session went on at its new home.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Adoption {
-    /// With the keys of the old one: the client did no handshake.
-    Imported,
-    /// With a new handshake.
-    Fresh,
-    /// On the same connections, whose address moved here: its client need not have noticed.
-    Unnoticed,
-    /// On the same connections, whose paths the former home lends until the client has others.
-    Lent,
-}
-
-impl Adoption {
-    /// One word for metrics, logs and JSON.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Imported => "imported",
-            Self::Fresh => "fresh",
-            Self::Unnoticed => "unnoticed",
-            Self::Lent => "lent",
-        }
-    }
-}
-
 /// One participant's takeover. Times are wall clock, milliseconds since the Unix epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Takeover {
+pub struct TakeoverRecord {
     /// Rises by one from each takeover to the next on this node.
     pub number: u64,
     /// Room.
@@ -119,31 +94,31 @@ pub struct Takeover {
     pub detected_at: Option<UnixMillis>,
     /// When the log had it: applied on this node.
     pub decided_at: UnixMillis,
-    /// When the session went on, and how; only the new home knows.
-    pub adopted: Option<(UnixMillis, Adoption)>,
+    /// When the session was adopted, and in which mode; only the new home knows.
+    pub adopted: Option<(UnixMillis, Mode)>,
     /// When its first packet arrived after that; only the new home knows.
     pub first_packet_at: Option<UnixMillis>,
 }
 
 /// The record. Cheap to clone.
 #[derive(Clone)]
-pub struct Takeovers {
+pub struct History {
     node: NodeId,
     metrics: Arc<Metrics>,
     /// Written by the feed task, failure detection and sessions; read by the admin service.
-    record: Arc<Mutex<Record>>,
+    record: Arc<Mutex<Inner>>,
 }
 
 #[derive(Default)]
-struct Record {
+struct Inner {
     next: u64,
-    recent: VecDeque<Kept>,
+    recent: VecDeque<Entry>,
     by_epoch: HashMap<(ParticipantSid, Epoch), u64>,
     detections: BTreeMap<NodeId, Detection>,
 }
 
-struct Kept {
-    takeover: Takeover,
+struct Entry {
+    takeover: TakeoverRecord,
     decided: Instant,
 }
 
@@ -154,29 +129,29 @@ struct Detection {
     at: Instant,
 }
 
-impl Record {
-    fn get(&mut self, sid: &ParticipantSid, epoch: Epoch) -> Option<&mut Kept> {
+impl Inner {
+    fn get(&mut self, sid: &ParticipantSid, epoch: Epoch) -> Option<&mut Entry> {
         let number = *self.by_epoch.get(&(sid.clone(), epoch))?;
         let first = self.recent.front()?.takeover.number;
         self.recent
             .get_mut(usize::try_from(number.checked_sub(first)?).ok()?)
     }
 
-    fn push(&mut self, mut takeover: Takeover, decided: Instant) {
+    fn push(&mut self, mut takeover: TakeoverRecord, decided: Instant) {
         takeover.number = self.next;
         self.next += 1;
         if self.recent.len() >= TAKEOVERS_MAX
-            && let Some(Kept { takeover, .. }) = self.recent.pop_front()
+            && let Some(Entry { takeover, .. }) = self.recent.pop_front()
         {
             self.by_epoch.remove(&(takeover.sid, takeover.epoch));
         }
         let key = (takeover.sid.clone(), takeover.epoch);
         self.by_epoch.insert(key, takeover.number);
-        self.recent.push_back(Kept { takeover, decided });
+        self.recent.push_back(Entry { takeover, decided });
     }
 }
 
-impl Takeovers {
+impl History {
     /// An empty record of this node.
     #[must_use]
     pub fn new(node: NodeId, metrics: Arc<Metrics>) -> Self {
@@ -187,7 +162,7 @@ impl Takeovers {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Record> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -241,7 +216,7 @@ impl Takeovers {
             observe(&self.metrics.takeover_decision, cause.name(), took);
         }
         record.push(
-            Takeover {
+            TakeoverRecord {
                 number: 0,
                 room: room.clone(),
                 sid: moved.sid.clone(),
@@ -266,23 +241,29 @@ impl Takeovers {
                 cause = cause.name(),
                 from = from.0,
                 to = moved.home.0,
-                "participant has a new home"
-            );
+                "participant has a new home");
+        }
+        let has_rejoined =
+            earlier.is_some_and(|earlier| earlier.presence.rejoins < moved.presence.rejoins);
+        if has_rejoined && moved.home == self.node {
+            // A rejoin needs no claim, so it is complete once the log has it.
+            let mode = choose_mode(moved.epoch, Trigger::Rejoin, &[]).mode;
+            self.adopted(&moved.sid, moved.epoch, mode);
         }
     }
 
-    /// A session that was decided to be here goes on here.
-    pub fn adopted(&self, sid: &ParticipantSid, epoch: Epoch, how: Adoption) {
+    /// Records that this node has adopted a session. Only the first call for an epoch counts.
+    pub fn adopted(&self, sid: &ParticipantSid, epoch: Epoch, how: Mode) {
         let mut record = self.lock();
-        let Some(kept) = record.get(sid, epoch) else {
+        let Some(entry) = record.get(sid, epoch) else {
             return;
         };
-        if kept.takeover.adopted.is_some() {
+        if entry.takeover.adopted.is_some() {
             return;
         }
-        kept.takeover.adopted = Some((UnixMillis(wall_clock_ms()), how));
-        let took = kept.decided.elapsed();
-        let (room, cause) = (kept.takeover.room.clone(), kept.takeover.cause);
+        entry.takeover.adopted = Some((UnixMillis(wall_clock_ms()), how));
+        let took = entry.decided.elapsed();
+        let (room, cause) = (entry.takeover.room.clone(), entry.takeover.cause);
         drop(record);
         observe(&self.metrics.takeover_adoption, how.name(), took);
         info!(
@@ -299,15 +280,15 @@ impl Takeovers {
     /// The first packet of an adopted session arrived.
     pub fn first_packet(&self, sid: &ParticipantSid, epoch: Epoch) {
         let mut record = self.lock();
-        let Some(kept) = record.get(sid, epoch) else {
+        let Some(entry) = record.get(sid, epoch) else {
             return;
         };
-        if kept.takeover.first_packet_at.is_some() {
+        if entry.takeover.first_packet_at.is_some() {
             return;
         }
-        kept.takeover.first_packet_at = Some(UnixMillis(wall_clock_ms()));
-        let took = kept.decided.elapsed();
-        let cause = kept.takeover.cause;
+        entry.takeover.first_packet_at = Some(UnixMillis(wall_clock_ms()));
+        let took = entry.decided.elapsed();
+        let cause = entry.takeover.cause;
         drop(record);
         observe(&self.metrics.takeover_first_packet, cause.name(), took);
         info!(
@@ -320,10 +301,11 @@ impl Takeovers {
 
     /// Those with a number above `after`, oldest first.
     #[must_use]
-    pub fn list(&self, after: Option<u64>) -> Vec<Takeover> {
+    pub fn list(&self, after: Option<u64>) -> Vec<TakeoverRecord> {
         let record = self.lock();
-        let kept = record.recent.iter().map(|kept| &kept.takeover);
-        kept.filter(|takeover| after.is_none_or(|after| takeover.number > after))
+        let entry = record.recent.iter().map(|entry| &entry.takeover);
+        entry
+            .filter(|takeover| after.is_none_or(|after| takeover.number > after))
             .cloned()
             .collect()
     }
@@ -342,12 +324,12 @@ mod tests {
     use super::*;
     use flotilla_control::fixture::World;
 
-    fn takeovers() -> Takeovers {
-        Takeovers::new(NodeId(1), Metrics::new(NodeId(1)).expect("no clash"))
+    fn takeovers() -> History {
+        History::new(NodeId(1), Metrics::new(NodeId(1)).expect("no clash"))
     }
 
-    fn takeover(sid: &str, epoch: u64) -> Takeover {
-        Takeover {
+    fn takeover(sid: &str, epoch: u64) -> TakeoverRecord {
+        TakeoverRecord {
             number: 0,
             room: "r".into(),
             sid: sid.into(),
@@ -423,22 +405,22 @@ mod tests {
         let takeovers = takeovers();
         takeovers.lock().push(takeover("PA_a", 3), Instant::now());
         takeovers.lock().push(takeover("PA_a", 4), Instant::now());
-        takeovers.adopted(&"PA_a".into(), Epoch(5), Adoption::Fresh);
-        takeovers.adopted(&"PA_a".into(), Epoch(4), Adoption::Imported);
-        takeovers.adopted(&"PA_a".into(), Epoch(4), Adoption::Fresh);
+        takeovers.adopted(&"PA_a".into(), Epoch(5), Mode::Handshake);
+        takeovers.adopted(&"PA_a".into(), Epoch(4), Mode::IceRestart);
+        takeovers.adopted(&"PA_a".into(), Epoch(4), Mode::Handshake);
         takeovers.first_packet(&"PA_a".into(), Epoch(4));
         let list = takeovers.list(None);
         assert_eq!(list.len(), 2);
         assert_eq!((list[0].adopted, list[0].first_packet_at), (None, None));
-        assert!(matches!(list[1].adopted, Some((_, Adoption::Imported))));
+        assert!(matches!(list[1].adopted, Some((_, Mode::IceRestart))));
         assert!(list[1].first_packet_at.is_some());
         let text = takeovers.metrics.render();
-        let count = "flotilla_takeover_adoption_ms_count{how=\"imported\"";
+        let count = "flotilla_takeover_adoption_ms_count{how=\"ice_restart\"";
         assert!(text.contains(count), "{text}");
     }
 
     #[test]
-    fn the_record_is_bounded_and_numbers_go_on() {
+    fn the_history_is_bounded_and_numbers_keep_increasing() {
         let takeovers = takeovers();
         let last = TAKEOVERS_MAX as u64 + 4;
         for epoch in 0..=last {
@@ -451,8 +433,8 @@ mod tests {
         assert_eq!((list[0].number, list[0].epoch), (5, Epoch(5)));
         assert_eq!(takeovers.list(Some(last - 1)).len(), 1);
         assert_eq!(takeovers.lock().by_epoch.len(), TAKEOVERS_MAX);
-        takeovers.adopted(&"PA_a".into(), Epoch(4), Adoption::Fresh);
-        takeovers.adopted(&"PA_a".into(), Epoch(last), Adoption::Fresh);
+        takeovers.adopted(&"PA_a".into(), Epoch(4), Mode::Handshake);
+        takeovers.adopted(&"PA_a".into(), Epoch(last), Mode::Handshake);
         let adopted = takeovers.list(None);
         let adopted = adopted.iter().filter(|takeover| takeover.adopted.is_some());
         assert_eq!(adopted.count(), 1);

@@ -1,0 +1,208 @@
+//! The encoding of snapshots. Expected bytes are written by hand, because later releases must read them.
+
+use std::net::SocketAddr;
+
+use super::transport::{Fields, STREAMS_MAX};
+use super::*;
+use crate::command::Settings;
+use crate::path::PathKind;
+use crate::peer::dtls::Fingerprint;
+
+/// A CBOR map of encoded values, numbered from 0.
+fn map(values: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = vec![0xa0 + values.len() as u8];
+    for (number, value) in (0..).zip(values) {
+        bytes.push(number);
+        bytes.extend(*value);
+    }
+    bytes
+}
+
+/// A CBOR byte string of at least 24 equal bytes.
+fn repeated(byte: u8, len: u8) -> Vec<u8> {
+    [vec![0x58, len], vec![byte; len.into()]].concat()
+}
+
+const FALSE: &[u8] = &[0xf4];
+const TRUE: &[u8] = &[0xf5];
+const NUMBER_300: &[u8] = &[0x19, 0x01, 0x2c];
+
+fn encoded_transport(association: Option<&[u8]>) -> Vec<u8> {
+    let (random, secret, client) = (repeated(1, 32), repeated(1, 48), repeated(2, 32));
+    let suite = [0x19, 0xc0, 0x2b];
+    let dtls = map(&[
+        &suite,
+        &[7],
+        &random,
+        &random,
+        &secret,
+        NUMBER_300,
+        &client,
+        FALSE,
+    ]);
+    let shown = repeated(3, 32);
+    let (sent, received) = ([0x82, 7, 0x18, 128], [0x81, 0x82, 9, 0x1a, 0, 1, 0, 0]);
+    let mut values: Vec<&[u8]> = vec![&dtls, &shown, &sent, &[5], &received, &[0x80]];
+    values.extend(association);
+    map(&values)
+}
+
+fn snapshot() -> ConnectionSnapshot {
+    let stream = SentStream {
+        track: "TR_1".into(),
+        ssrc: 7,
+        repair_ssrc: 8,
+        index: 300,
+        repair_index: 5,
+        timestamp: 9,
+        age_ms: Some(10),
+        picture: 11,
+        tl0: 12,
+        settings: Settings::default(),
+    };
+    ConnectionSnapshot {
+        transport: decode(&encoded_transport(None)).expect("decodes"),
+        path: Some(PathSnapshot {
+            credentials: vec![("us".into(), "secret".into())],
+            client_ufrag: Some("them".into()),
+            client: SocketAddr::from(([192, 0, 2, 7], 300)),
+            kind: PathKind::Udp(2),
+            streams: vec![stream],
+            floating_ip: Some([192, 0, 2, 1].into()),
+        }),
+        descriptions: Some(Descriptions {
+            offer: "o".into(),
+            answer: "a".into(),
+        }),
+    }
+}
+
+fn assert_malformed(bytes: &[u8]) {
+    assert_eq!(decode::<ConnectionSnapshot>(bytes), Err(Discard::Malformed));
+}
+
+#[test]
+fn the_transport_encoding_is_stable() {
+    let transport = snapshot().transport;
+    assert_eq!(transport.sent(), [7, 128]);
+    assert_eq!(transport.received(), [(9, 65_536)]);
+    assert_eq!(transport.fields().rtcp_sent, 5);
+    assert_eq!(transport.fields().dtls.sequence(), 300);
+    assert_eq!(transport.fields().sctp, None);
+    assert_eq!(transport.shown(), Fingerprint([3; 32]));
+    assert_eq!(encode(&transport), encoded_transport(None));
+    let text = format!("{transport:?}");
+    assert!(text.len() < 120, "Debug must hide the keys: {text}");
+}
+
+#[test]
+fn the_association_encoding_is_stable_and_needs_a_tag() {
+    let with_tag = |tag| {
+        let (counts, streams) = ([0x82, 3, 4], [0x81, 0x82, 9, 10]);
+        let state = map(&[
+            &[tag],
+            &[2],
+            TRUE,
+            &counts,
+            &[5],
+            &[6],
+            &[7],
+            &[8],
+            &streams,
+            &[3],
+        ]);
+        encoded_transport(Some(&state))
+    };
+    let transport: TransportSnapshot = decode(&with_tag(1)).expect("decodes");
+    let state = transport.fields().sctp.as_ref().expect("an association");
+    assert_eq!((state.next_ssn(9), state.pending_skips), (10, 3));
+    assert_eq!(encode(&transport), with_tag(1));
+    assert_malformed(&map(&[&with_tag(0)]));
+}
+
+#[test]
+fn the_connection_encoding_is_stable() {
+    let settings = map(&[TRUE, &[0x82, 2, 0x80], &[0]]);
+    let stream = map(&[
+        b"\x64TR_1",
+        &[7],
+        &[8],
+        NUMBER_300,
+        &[5],
+        &[9],
+        &[10],
+        &[11],
+        &[12],
+        &settings,
+    ]);
+    let path = map(&[
+        b"\x81\x82\x62us\x66secret",
+        b"\x64them",
+        &[0x82, 0, 0x82, 0x44, 192, 0, 2, 7, 0x19, 0x01, 0x2c],
+        &[2],
+        &[vec![0x81], stream].concat(),
+        &[0x82, 0, 0x44, 192, 0, 2, 1],
+    ]);
+    let expected = map(&[&encoded_transport(None), &path, &map(&[b"\x61o", b"\x61a"])]);
+    assert_eq!(encode(&snapshot()), expected);
+    assert_eq!(decode(&expected), Ok(snapshot()));
+    let path = snapshot().path.expect("a path");
+    let text = format!("{path:?}");
+    assert!(
+        !text.contains("secret"),
+        "Debug must hide passwords: {text}"
+    );
+    assert_eq!(path.with_local(3).local(), Some(3));
+}
+
+#[test]
+fn unknown_fields_are_skipped_and_optional_parts_may_be_absent() {
+    let with_new_field = |mut map: Vec<u8>| {
+        map[0] += 1;
+        map.extend(b"\x17\x82\x63new\x01");
+        map
+    };
+    let transport = with_new_field(encoded_transport(None));
+    let path = with_new_field(encode(&snapshot().path));
+    let descriptions = with_new_field(encode(&snapshot().descriptions));
+    let newer = with_new_field(map(&[&transport, &path, &descriptions]));
+    assert_eq!(decode(&newer), Ok(snapshot()));
+    let minimal: ConnectionSnapshot = decode(&map(&[&transport])).expect("decodes");
+    assert_eq!((minimal.path, minimal.descriptions), (None, None));
+}
+
+#[test]
+fn truncated_padded_and_oversized_encodings_are_refused() {
+    let valid = encode(&snapshot());
+    (0..valid.len()).for_each(|len| assert_malformed(&valid[..len]));
+    assert_malformed(&[valid, vec![0]].concat());
+    let huge = vec![0; BYTES_MAX + 1];
+    assert_eq!(decode::<ConnectionSnapshot>(&huge), Err(Discard::TooLarge));
+}
+
+#[test]
+fn transport_values_out_of_range_are_refused() {
+    let changes: [fn(&mut Fields); 3] = [
+        |fields| fields.sent = vec![1; STREAMS_MAX + 1],
+        |fields| fields.rtcp_sent = 1 << 31,
+        |fields| fields.received = vec![(9, 1 << 48)],
+    ];
+    for change in changes {
+        let mut fields = snapshot().transport.fields().clone();
+        change(&mut fields);
+        assert_malformed(&map(&[&encode(&fields)]));
+    }
+}
+
+#[test]
+fn a_path_without_credentials_or_unused_indices_is_refused() {
+    let changes: [fn(&mut PathSnapshot); 2] = [
+        |path| path.credentials.clear(),
+        |path| path.streams[0].index = (1 << 48) - 2,
+    ];
+    for change in changes {
+        let mut snapshot = snapshot();
+        change(snapshot.path.as_mut().expect("a path"));
+        assert_malformed(&encode(&snapshot));
+    }
+}

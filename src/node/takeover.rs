@@ -1,0 +1,136 @@
+//! Moves participants' sessions between nodes. See `docs/takeover.md`.
+//!
+//! ```text
+//! engine, session ─► checkpoint ─ cipher ─► store, here and on the standbys
+//! client's resume ─► claim ─► every node's store; the previous home starts a proxy
+//! floating IP arrives ─► floating ─► this node's store ─► engine
+//! ```
+//!
+//! [`flotilla_control::takeover`] chooses the mode, and [`history`] records it. [`Store`] owns all
+//! state of a participant.
+
+use std::sync::Arc;
+
+use flotilla_media::command::{Command, PeerRole};
+use flotilla_media::takeover::snapshot::ParsedSnapshot;
+use flotilla_model::State;
+use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName};
+use flotilla_model::participant::Participant;
+use flotilla_net::floating_ip::FloatingIps;
+use flotilla_raft::Group;
+use flotilla_signal::media::Target;
+use flotilla_signal::quirks::quirks;
+
+use crate::hub::Hub;
+use crate::peers::SessionKey;
+use crate::shard::ShardHandle;
+
+pub(crate) mod checkpoint;
+mod cipher;
+pub mod claim;
+mod floating;
+pub mod history;
+pub(crate) mod proxy;
+pub mod store;
+
+use cipher::SnapshotCipher;
+use history::History;
+use store::Store;
+
+/// A session's connections, in the order of the arrays in this module.
+const TARGETS: [Target; 2] = [Target::Publisher, Target::Subscriber];
+/// The first protocol version in which v1 clients use data channels with fixed ids.
+const FIXED_CHANNELS_SINCE: u32 = 18;
+
+/// A node's part in takeovers: as previous home, standby and new home.
+pub struct Takeover {
+    node: NodeId,
+    group: Group,
+    hub: Hub,
+    cipher: SnapshotCipher,
+    /// The takeover state of each participant.
+    pub store: Store,
+    /// The floating IPs that this node holds.
+    pub floating_ips: FloatingIps,
+    /// Recent takeovers, for metrics and the admin API.
+    pub history: History,
+}
+
+impl Takeover {
+    /// Starts with an empty store. `secret` is the cluster's secret.
+    #[must_use]
+    pub fn new(
+        node: NodeId,
+        group: Group,
+        hub: Hub,
+        secret: String,
+        history: History,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            group,
+            hub,
+            cipher: SnapshotCipher::new(secret),
+            store: Store::new(node),
+            floating_ips: Default::default(),
+            history,
+        })
+    }
+}
+
+/// Identifies a participant at one epoch, and its connections on this node.
+#[derive(Clone)]
+pub(crate) struct SessionRef {
+    pub(crate) room: RoomName,
+    pub(crate) identity: Identity,
+    pub(crate) sid: ParticipantSid,
+    pub(crate) epoch: Epoch,
+    pub(crate) key: SessionKey,
+    pub(crate) shard: ShardHandle,
+}
+
+impl SessionRef {
+    /// The participant's record, unless it has left.
+    fn participant<'a>(&self, state: &'a State) -> Option<&'a Arc<Participant>> {
+        let participant = state
+            .rooms
+            .get(&self.room)?
+            .participants
+            .get(&self.identity)?;
+        (participant.sid == self.sid).then_some(participant)
+    }
+
+    /// Restores connections on their existing paths, and publishes the participant's tracks again.
+    async fn restore(
+        &self,
+        participant: &Participant,
+        proxy: Option<NodeId>,
+        connections: Vec<(Target, ParsedSnapshot)>,
+    ) {
+        let client = &participant.client;
+        let single = client.single_peer_connection;
+        for (target, snapshot) in connections {
+            let restore = Command::RestorePeer {
+                peer: self.key.peer(target),
+                role: match target {
+                    _ if single => PeerRole::Single,
+                    Target::Publisher => PeerRole::Publisher,
+                    Target::Subscriber => PeerRole::Subscriber,
+                },
+                negotiated_channels: single && client.protocol >= FIXED_CHANNELS_SINCE,
+                quirks: quirks(client, ""),
+                proxy,
+                from: Box::new(snapshot),
+            };
+            self.shard.command(restore).await;
+        }
+        for track in participant.tracks.values() {
+            let publish = Command::Publish {
+                peer: self.key.peer(Target::Publisher),
+                track: Box::new((**track).clone()),
+                epoch: participant.epoch,
+            };
+            self.shard.command(publish).await;
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Encrypts snapshots with AES-256-GCM before they are stored or sent to other nodes.
+//!
+//! The layout is: key period (8 bytes), random nonce (12), ciphertext, tag. The associated data
+//! binds a snapshot to its type and its participant.
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
+use bytes::Bytes;
+use flotilla_media::takeover::snapshot::{ConnectionSnapshot, Descriptions, decode, encode};
+use flotilla_model::id::ParticipantSid;
+use flotilla_signal::session::SessionSnapshot;
+use minicbor::{Decode, Encode};
+
+use crate::secret;
+
+/// How long one key is used for sealing.
+const PERIOD_MS: u64 = 3_600_000;
+
+/// A type that [`SnapshotCipher`] can seal.
+pub(super) trait Snapshot: Encode<()> + for<'b> Decode<'b, ()> {
+    /// Identifies the type in the associated data.
+    const KIND: u8;
+}
+
+impl Snapshot for ConnectionSnapshot {
+    const KIND: u8 = 0;
+}
+
+impl Snapshot for Descriptions {
+    const KIND: u8 = 1;
+}
+
+impl Snapshot for SessionSnapshot {
+    const KIND: u8 = 2;
+}
+
+/// Seals and opens snapshots with keys derived from the cluster's secret and the hour.
+pub(super) struct SnapshotCipher {
+    secret: String,
+}
+
+impl SnapshotCipher {
+    pub(super) const fn new(secret: String) -> Self {
+        Self { secret }
+    }
+
+    /// Encodes and encrypts a snapshot. `wall_ms` is the Unix time, which selects the key.
+    pub(super) fn seal<T: Snapshot>(
+        &self,
+        sid: &ParticipantSid,
+        snapshot: &T,
+        wall_ms: u64,
+    ) -> Bytes {
+        let period = wall_ms / PERIOD_MS;
+        let mut body = encode(snapshot);
+        let nonce = self
+            .key(period)
+            .seal_in_place_append_tag(associated_data::<T>(sid), &mut body)
+            .expect("a snapshot is far below the cipher's limit");
+        let nonce: &[u8; NONCE_LEN] = nonce.as_ref();
+        [&period.to_be_bytes()[..], nonce, &body].concat().into()
+    }
+
+    /// Returns `None` if the bytes are corrupt, or belong to another type, participant or cluster.
+    pub(super) fn open<T: Snapshot>(&self, sid: &ParticipantSid, sealed: &[u8]) -> Option<T> {
+        let (period, rest) = sealed.split_first_chunk()?;
+        let (nonce, body) = rest.split_first_chunk()?;
+        let (nonce, mut body) = (Nonce::assume_unique_for_key(*nonce), body.to_vec());
+        let plain = self
+            .key(u64::from_be_bytes(*period))
+            .open_in_place(nonce, associated_data::<T>(sid), &mut body)
+            .ok()?;
+        decode(plain).ok()
+    }
+
+    fn key(&self, period: u64) -> RandomizedNonceKey {
+        let bytes = secret::derive(&self.secret, &format!("sessions {period}"));
+        RandomizedNonceKey::new(&AES_256_GCM, &bytes).expect("the key has the cipher's length")
+    }
+}
+
+fn associated_data<T: Snapshot>(sid: &ParticipantSid) -> Aad<Vec<u8>> {
+    Aad::from([&[T::KIND], sid.as_str().as_bytes()].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WALL_MS: u64 = 1_700_000_000_000;
+
+    fn cipher() -> SnapshotCipher {
+        SnapshotCipher::new("a cluster's secret".into())
+    }
+
+    fn seal(wall_ms: u64) -> Bytes {
+        cipher().seal(&"PA_a".into(), &SessionSnapshot::default(), wall_ms)
+    }
+
+    fn open(sealed: &[u8]) -> Option<SessionSnapshot> {
+        cipher().open(&"PA_a".into(), sealed)
+    }
+
+    #[test]
+    fn a_snapshot_opens_only_for_its_cluster_participant_and_type() {
+        let (alice, bob, sealed) = ("PA_a".into(), "PA_b".into(), seal(WALL_MS));
+        assert_eq!(open(&sealed), Some(SessionSnapshot::default()));
+        assert_eq!(cipher().open::<SessionSnapshot>(&bob, &sealed), None);
+        let other = SnapshotCipher::new("another secret".into());
+        assert_eq!(other.open::<SessionSnapshot>(&alice, &sealed), None);
+        assert_eq!(cipher().open::<ConnectionSnapshot>(&alice, &sealed), None);
+    }
+
+    #[test]
+    fn a_truncated_or_modified_snapshot_does_not_open() {
+        let sealed = seal(WALL_MS);
+        for at in 0..sealed.len() {
+            assert_eq!(open(&sealed[..at]), None);
+            let mut modified = sealed.to_vec();
+            modified[at] ^= 1;
+            assert_eq!(open(&modified), None);
+        }
+    }
+
+    #[test]
+    fn keys_change_with_the_hour() {
+        let (first, next) = (seal(WALL_MS), seal(WALL_MS + PERIOD_MS));
+        assert_ne!(next[..8], first[..8]);
+        assert_eq!(open(&[&next[..8], &first[8..]].concat()), None);
+        assert!(open(&next).is_some());
+    }
+
+    #[test]
+    fn an_unknown_field_of_a_session_snapshot_is_skipped() {
+        let mut newer = encode(&SessionSnapshot::default());
+        // The CBOR map gains field 23 with the value 1.
+        newer[0] += 1;
+        newer.extend([23, 1]);
+        assert_eq!(decode(&newer), Ok(SessionSnapshot::default()));
+    }
+}

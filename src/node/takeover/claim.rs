@@ -1,0 +1,312 @@
+//! Both sides of a claim: a new home collects a session's state from the other nodes.
+//!
+//! The previous home ends the session and offers to proxy its paths. Standbys reply with their
+//! checkpoints. Every node reports the last reliable message that it has from the client.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotilla_control::takeover::{CheckpointInfo, Decision, Mode, Trigger, choose_mode};
+use flotilla_media::takeover::snapshot::ConnectionSnapshot;
+use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
+use flotilla_raft::FeedError;
+use flotilla_signal::session::Claimed;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::oneshot;
+use tracing::info;
+
+use super::{SessionRef, Takeover};
+use crate::mesh::Claims;
+use crate::mesh::proto::{ClaimReply, ClaimRequest, ProxyOffer};
+use crate::peers::Transports;
+
+/// Timeout for a node of this region. It exceeds the lease of an unresponsive previous home.
+const CLAIM_TIMEOUT: Duration = Duration::from_millis(600);
+/// Timeout for a node of another region, in addition to its RTT.
+const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Timeout for a node that the log declares lost. If it still runs, it has the newest checkpoint.
+const LOST_TIMEOUT: Duration = Duration::from_millis(20);
+/// How long a local session may take to end when another node claims it.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A session that has moved to this node in the log.
+pub(crate) struct Claim {
+    pub(crate) session: SessionRef,
+    /// The participant's home when the resume arrived.
+    pub(crate) previous_home: NodeId,
+    /// The participant's epoch when the resume arrived.
+    pub(crate) previous_epoch: Epoch,
+    /// The epoch that the move replaced, if the session saw the move's event.
+    pub(crate) replaced: Option<Epoch>,
+}
+
+impl Claim {
+    fn decide<'a>(
+        &self,
+        proxied: Option<Epoch>,
+        replies: impl IntoIterator<Item = &'a ClaimReply>,
+    ) -> Decision {
+        let trigger = Trigger::Resume {
+            previous: self.previous_epoch,
+            replaced: self.replaced,
+            proxied,
+        };
+        choose_mode(self.session.epoch, trigger, &checkpoints(replies))
+    }
+}
+
+impl Takeover {
+    /// Claims a session, which must be attached to its shard. Restores proxied connections as soon as
+    /// their offer arrives.
+    pub(crate) async fn claim_session(self: Arc<Self>, claim: Claim) -> (Claimed, Transports) {
+        let started = Instant::now();
+        let SessionRef {
+            room, sid, epoch, ..
+        } = &claim.session;
+        let mut requests: FuturesUnordered<_> = self
+            .recipients(&claim)
+            .into_iter()
+            .map(|(node, timeout)| self.request(&claim.session, node, timeout))
+            .collect();
+        let (mut replies, mut is_proxied) = (Vec::new(), false);
+        while let Some(response) = requests.next().await {
+            let Some((node, mut reply)) = response else {
+                continue;
+            };
+            let offer = reply.proxy.take().filter(|_| !is_proxied);
+            replies.push(reply);
+            if let Some(offer) = offer {
+                is_proxied = self.accept_offer(&claim, node, &offer, &replies).await;
+            }
+        }
+        replies.push(self.local_reply(room, sid));
+        let decision = claim.decide(None, &replies);
+        let open = |sealed: &[u8]| {
+            let snapshot: ConnectionSnapshot = self.cipher.open(sid, sealed)?;
+            Some(Box::new(snapshot.transport))
+        };
+        let newest = decision.checkpoint.map(|index| &replies[index]);
+        let transports = Transports {
+            publisher: newest.and_then(|newest| open(&newest.publisher)),
+            subscriber: newest.and_then(|newest| open(&newest.subscriber)),
+        };
+        let claimed = Claimed {
+            snapshot: newest_session(&replies).and_then(|sealed| self.cipher.open(sid, sealed)),
+            last_sequence: last_sequence(&replies),
+            acknowledged: acknowledged(&replies),
+        };
+        let mode = if is_proxied {
+            Mode::Proxied
+        } else {
+            decision.mode
+        };
+        self.history.adopted(sid, *epoch, mode);
+        info!(
+            epoch = epoch.0,
+            elapsed_us = started.elapsed().as_micros() as u64,
+            served = replies.iter().any(|reply| reply.served),
+            keys = transports.publisher.is_some() || transports.subscriber.is_some(),
+            mode = mode.name(),
+            last_sequence = claimed.last_sequence,
+            acknowledged = claimed.acknowledged,
+            "claimed a session"
+        );
+        (claimed, transports)
+    }
+
+    /// The nodes that receive a claim, each with its timeout.
+    fn recipients(&self, claim: &Claim) -> Vec<(NodeId, Duration)> {
+        let (state, mesh) = (self.group.state(), self.hub.mesh());
+        let links = mesh.health();
+        let mut nodes: BTreeSet<_> = state
+            .nodes_around(&claim.session.room, claim.previous_home)
+            .map(|node| node.id)
+            .collect();
+        if !state.nodes.contains_key(&claim.previous_home) {
+            nodes.extend(state.remote_keeper(&claim.session.sid, claim.previous_home));
+        }
+        let recipients = nodes.into_iter().filter_map(|node| {
+            let link = links.get(&node).filter(|link| link.connected)?;
+            if state.nodes.contains_key(&node) {
+                return Some((node, CLAIM_TIMEOUT));
+            }
+            let timeout = REMOTE_TIMEOUT + link.round_trip.unwrap_or_default();
+            (!mesh.is_unreachable(node)).then_some((node, timeout.min(CLAIM_TIMEOUT)))
+        });
+        recipients.collect()
+    }
+
+    async fn request(
+        &self,
+        session: &SessionRef,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Option<(NodeId, ClaimReply)> {
+        let request = ClaimRequest {
+            room: session.room.0.clone(),
+            sid: session.sid.0.clone(),
+            epoch: session.epoch.0,
+            new_home: self.node.0,
+        };
+        tokio::select! {
+            biased;
+            reply = self.hub.mesh().claim(node, request, timeout) => Some((node, reply?)),
+            () = self.wait_until_lost(node) => None,
+        }
+    }
+
+    /// Returns [`LOST_TIMEOUT`] after the log declares a node lost. Its lease has expired by then.
+    async fn wait_until_lost(&self, node: NodeId) {
+        let mut feed = self.group.feed();
+        let mut state = Arc::clone(feed.start());
+        while state.node(node).is_some_and(|node| !node.state.is_lost()) {
+            state = match feed.next().await {
+                Ok(change) => Arc::clone(&change.state),
+                Err(FeedError::Lagged(_)) => feed.restart(),
+                Err(FeedError::Stopped) => std::future::pending().await,
+            };
+        }
+        tokio::time::sleep(LOST_TIMEOUT).await;
+    }
+
+    /// Restores the connections that `proxy` offers. Returns false if the offer is stale or unreadable.
+    async fn accept_offer(
+        &self,
+        claim: &Claim,
+        proxy: NodeId,
+        offer: &ProxyOffer,
+        replies: &[ClaimReply],
+    ) -> bool {
+        let session = &claim.session;
+        let local = self.local_reply(&session.room, &session.sid);
+        let decision = claim.decide(Some(Epoch(offer.epoch)), replies.iter().chain([&local]));
+        if decision.mode != Mode::Proxied {
+            info!(%proxy, epoch = offer.epoch, "ignoring a stale proxy offer: the participant had another home since");
+            return false;
+        }
+        let snapshots = self.open_offer(&session.sid, offer);
+        if snapshots.is_empty() {
+            return false;
+        }
+        let state = self.group.state();
+        if let Some(participant) = session.participant(&state)
+            && participant.home == self.node
+        {
+            session.restore(participant, Some(proxy), snapshots).await;
+        }
+        true
+    }
+
+    fn local_reply(&self, room: &RoomName, sid: &ParticipantSid) -> ClaimReply {
+        self.store
+            .complete_reply(sid, self.hub.claim_reply(room, sid))
+    }
+}
+
+#[tonic::async_trait]
+impl Claims for Takeover {
+    async fn claim(&self, request: ClaimRequest) -> ClaimReply {
+        let (room, sid) = (RoomName(request.room), ParticipantSid(request.sid));
+        let (new_home, epoch) = (NodeId(request.new_home), Epoch(request.epoch));
+        self.store.put_claim(Instant::now(), &sid, new_home, epoch);
+        self.close_restored(&sid, Some(new_home)).await;
+        let (done, released) = oneshot::channel();
+        let served = self.hub.release(&room, &sid, epoch, done);
+        if served {
+            // A stuck session sends only as long as the node's lease allows.
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, released).await;
+        }
+        ClaimReply {
+            served,
+            proxy: self.store.take_offer(Instant::now(), &sid, new_home),
+            ..self.local_reply(&room, &sid)
+        }
+    }
+}
+
+/// The metadata of each reply's checkpoint, for [`choose_mode`].
+pub fn checkpoints<'a>(replies: impl IntoIterator<Item = &'a ClaimReply>) -> Vec<CheckpointInfo> {
+    let infos = replies.into_iter().map(|reply| CheckpointInfo {
+        epoch: Epoch(reply.epoch),
+        number: reply.number,
+        has_keys: !reply.publisher.is_empty() || !reply.subscriber.is_empty(),
+    });
+    infos.collect()
+}
+
+/// The newest sealed session snapshot. Earlier homes and standbys reply with older ones.
+#[must_use]
+pub fn newest_session(replies: &[ClaimReply]) -> Option<&[u8]> {
+    let candidates = replies.iter().filter(|reply| !reply.session.is_empty());
+    let newest = candidates.max_by_key(|reply| (reply.epoch, reply.number))?;
+    Some(&newest.session)
+}
+
+/// The sequence number of the client's last reliable message that every node of the room has.
+///
+/// It is at least 1 if any node has a message, because the JavaScript SDK treats 0 as absent.
+#[must_use]
+pub fn last_sequence(replies: &[ClaimReply]) -> u32 {
+    let has_sent = replies
+        .iter()
+        .any(|reply| reply.last_sequence > 0 || reply.reached > 0);
+    let lowest = room_sequences(replies).min().unwrap_or_default();
+    lowest.max(has_sent.into())
+}
+
+/// The highest sequence number that the previous home can have acknowledged to the client.
+///
+/// An acknowledged message is on all nodes of the room, or on the standby if the room has one node.
+/// A node without any message entered the room later, and is ignored.
+#[must_use]
+pub fn acknowledged(replies: &[ClaimReply]) -> u32 {
+    let reached = || replies.iter().map(|reply| reply.reached).max();
+    let lowest = room_sequences(replies).filter(|number| *number > 0).min();
+    lowest.or_else(reached).unwrap_or_default()
+}
+
+fn room_sequences(replies: &[ClaimReply]) -> impl Iterator<Item = u32> {
+    let in_room = replies.iter().filter(|reply| reply.in_room);
+    in_room.map(|reply| reply.last_sequence)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_uses_the_newest_snapshot_and_the_lowest_sequence() {
+        let reply = |epoch, session: &'static str, in_room, last_sequence| ClaimReply {
+            epoch,
+            session: session.into(),
+            in_room,
+            last_sequence,
+            ..ClaimReply::default()
+        };
+        let replies = [
+            reply(3, "old", true, 7),
+            reply(5, "new", true, 9),
+            reply(6, "", false, 2),
+        ];
+        assert_eq!(newest_session(&replies), Some(&b"new"[..]));
+        assert_eq!(last_sequence(&replies), 7);
+        assert_eq!(acknowledged(&replies), 7);
+        let standby = |reached| ClaimReply {
+            reached,
+            ..ClaimReply::default()
+        };
+        assert_eq!(acknowledged(&[standby(3), standby(8)]), 8);
+        assert_eq!(last_sequence(&[standby(8)]), 1, "the standby has message 1");
+        assert_eq!(last_sequence(&[]), 0);
+        // The first reply is from a node that has just entered the room.
+        let joined = [reply(5, "", true, 0), reply(5, "", true, 92), standby(93)];
+        assert_eq!((last_sequence(&joined), acknowledged(&joined)), (1, 92));
+        let joined = [reply(5, "", true, 0), standby(93)];
+        assert_eq!((last_sequence(&joined), acknowledged(&joined)), (1, 93));
+        let alone = [reply(6, "", false, 92), reply(5, "", false, 0)];
+        assert_eq!(last_sequence(&alone), 1, "the replay starts at message 2");
+        assert_eq!(last_sequence(&alone[1..]), 0, "no message is known");
+    }
+}

@@ -1,0 +1,338 @@
+//! The takeover state that a node has of each participant, outside the log.
+//!
+//! Sessions and the mesh add sealed checkpoints. Claims and floating IPs read them, and the feed
+//! task removes them. The store is in memory only, and takes the time as an argument.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use flotilla_model::State;
+use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::id::{Epoch, NodeId, ParticipantSid};
+use flotilla_model::participant::Participant;
+
+use super::floating::Restored;
+use crate::mesh::proto;
+
+#[cfg(test)]
+mod tests;
+
+/// Checkpoints of further participants are dropped, so their takeovers need a DTLS handshake.
+const PARTICIPANTS_MAX: usize = 64 * 1024;
+/// Larger parts of a checkpoint are dropped.
+const PART_BYTES_MAX: usize = 64 * 1024;
+/// Lifetime of claims, proxy offers and unneeded checkpoints. It exceeds the duration of a
+/// takeover, and the lag of this node's log.
+const RETENTION: Duration = Duration::from_secs(10);
+
+/// Takeover state by participant.
+pub struct Store {
+    node: NodeId,
+    /// Shared by sessions, the mesh and the feed task. Never held across an await.
+    entries: Mutex<HashMap<ParticipantSid, Entry>>,
+}
+
+#[derive(Default)]
+struct Entry {
+    checkpoint: Option<StoredCheckpoint>,
+    /// The epoch of another node's last claim, and its arrival time.
+    claim: Option<(Epoch, Instant)>,
+    proxy: Option<Box<Proxy>>,
+    /// Connections on a floating IP whose client has not resumed yet.
+    awaiting_resume: Option<Arc<Restored>>,
+}
+
+/// A proxy that a new home has requested, or that this node has started.
+struct Proxy {
+    new_home: NodeId,
+    expires: Instant,
+    /// `None` until the proxy has started.
+    offer: Option<proto::ProxyOffer>,
+}
+
+/// The merged checkpoints of a session.
+#[derive(Clone, Default)]
+pub(super) struct StoredCheckpoint {
+    /// The newest version of each part.
+    pub(super) parts: proto::Checkpoint,
+    /// When the snapshots of the publisher and subscriber connections arrived.
+    pub(super) received_at: [Option<Instant>; 2],
+    /// The last epoch at which another node may have become the home.
+    pub(super) moved_elsewhere: Epoch,
+    /// Since when this node is neither the participant's home nor a standby.
+    unneeded_since: Option<Instant>,
+}
+
+impl Store {
+    /// Creates an empty store for `node`.
+    #[must_use]
+    pub fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            entries: Mutex::default(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<ParticipantSid, Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Merges a checkpoint into the stored one. Ignores a checkpoint of an older epoch.
+    pub fn put(&self, now: Instant, checkpoint: proto::Checkpoint) {
+        let sid = ParticipantSid(checkpoint.sid.clone());
+        let mut entries = self.lock();
+        if entries.len() < PARTICIPANTS_MAX || entries.contains_key(&sid) {
+            let stored = &mut entries.entry(sid).or_default().checkpoint;
+            stored.get_or_insert_default().merge(now, checkpoint);
+        }
+    }
+
+    /// Numbers and stores a checkpoint of a local session. Returns it for the standbys.
+    #[must_use]
+    pub fn put_local(&self, now: Instant, mut checkpoint: proto::Checkpoint) -> proto::Checkpoint {
+        let last = self.checkpoint(&ParticipantSid(checkpoint.sid.clone()));
+        let last = last.filter(|last| last.parts.epoch == checkpoint.epoch);
+        checkpoint.number = last.map_or(0, |last| last.parts.number) + 1;
+        self.put(now, checkpoint.clone());
+        checkpoint
+    }
+
+    pub(super) fn checkpoint(&self, sid: &ParticipantSid) -> Option<StoredCheckpoint> {
+        self.lock().get(sid)?.checkpoint.clone()
+    }
+
+    /// The number of participants that have a checkpoint here.
+    #[must_use]
+    pub fn checkpoint_count(&self) -> usize {
+        self.lock()
+            .values()
+            .flat_map(|entry| &entry.checkpoint)
+            .count()
+    }
+
+    /// Adds the participant's checkpoint to the hub's part of a claim reply.
+    #[must_use]
+    pub fn complete_reply(
+        &self,
+        sid: &ParticipantSid,
+        reply: proto::ClaimReply,
+    ) -> proto::ClaimReply {
+        let parts = self.checkpoint(sid).unwrap_or_default().parts;
+        proto::ClaimReply {
+            epoch: parts.epoch,
+            number: parts.number,
+            publisher: parts.publisher,
+            subscriber: parts.subscriber,
+            session: parts.session,
+            ..reply
+        }
+    }
+
+    /// Records moves and departures. Call it in log order, with the state before the events.
+    pub fn handle_events(&self, before: &State, events: &[Event]) {
+        for event in events {
+            let Event::Room { room, change, .. } = event else {
+                continue;
+            };
+            match change {
+                RoomEvent::ParticipantMoved { participant, .. }
+                    if participant.home != self.node =>
+                {
+                    if let Some(room) = before.rooms.get(room)
+                        && let Some(previous) = room.participants.get(&participant.identity)
+                        && previous.home != participant.home
+                        && let Some(entry) = self.lock().get_mut(&participant.sid)
+                        && let Some(stored) = &mut entry.checkpoint
+                    {
+                        stored.moved_elsewhere = participant.epoch;
+                    }
+                }
+                RoomEvent::ParticipantLeft { participant, .. } if !participant.is_forwarded() => {
+                    if let Some(entry) = self.lock().get_mut(&participant.sid) {
+                        entry.checkpoint = None;
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Catches up after a gap in the feed. Any node may have been a participant's home during the gap.
+    pub fn handle_gap(&self, state: &State) {
+        let epochs: HashMap<_, _> = participants(state)
+            .map(|one| (&one.sid, one.epoch))
+            .collect();
+        for (sid, entry) in self.lock().iter_mut() {
+            match (&mut entry.checkpoint, epochs.get(sid)) {
+                (Some(stored), Some(epoch)) => stored.moved_elsewhere = *epoch,
+                _ => entry.checkpoint = None,
+            }
+        }
+    }
+
+    /// Removes expired state. Call it every few seconds.
+    ///
+    /// A former standby receives no updates, and a stale checkpoint is worse than none.
+    pub fn expire(&self, now: Instant, state: &State) {
+        let needed: HashSet<_> = participants(state)
+            .filter(|one| one.home == self.node || state.keepers(one).any(|id| id == self.node))
+            .map(|one| &one.sid)
+            .collect();
+        self.lock().retain(|sid, entry| {
+            entry.checkpoint.take_if(|stored| {
+                let since = stored.unneeded_since.unwrap_or(now);
+                stored.unneeded_since = (!needed.contains(sid)).then_some(since);
+                stored.unneeded_since.is_some() && since + RETENTION <= now
+            });
+            entry.claim.take_if(|(_, at)| *at + RETENTION <= now);
+            entry.proxy.take_if(|proxy| proxy.expires <= now);
+            entry.checkpoint.is_some()
+                || entry.claim.is_some()
+                || entry.proxy.is_some()
+                || entry.awaiting_resume.is_some()
+        });
+    }
+
+    /// Records another node's claim. It discards a proxy offer for any other node.
+    pub(super) fn put_claim(
+        &self,
+        now: Instant,
+        sid: &ParticipantSid,
+        new_home: NodeId,
+        epoch: Epoch,
+    ) {
+        let mut entries = self.lock();
+        let entry = entries.entry(sid.clone()).or_default();
+        entry.claim = Some((epoch, now));
+        if entry.proxy_target(now) != Some(new_home) {
+            entry.set_proxy(now, new_home, None);
+        }
+    }
+
+    /// The node that waits for this node to proxy the participant's paths.
+    pub(super) fn proxy_target(&self, now: Instant, sid: &ParticipantSid) -> Option<NodeId> {
+        self.lock().get(sid)?.proxy_target(now)
+    }
+
+    /// Stores the snapshots of proxied connections until `new_home` claims them.
+    pub(super) fn put_offer(
+        &self,
+        now: Instant,
+        sid: &ParticipantSid,
+        new_home: NodeId,
+        offer: proto::ProxyOffer,
+    ) {
+        let mut entries = self.lock();
+        let entry = entries.entry(sid.clone()).or_default();
+        entry.set_proxy(now, new_home, Some(offer));
+    }
+
+    /// Removes the offer for `new_home`, so that it is restored at most once.
+    pub(super) fn take_offer(
+        &self,
+        now: Instant,
+        sid: &ParticipantSid,
+        new_home: NodeId,
+    ) -> Option<proto::ProxyOffer> {
+        let mut entries = self.lock();
+        let entry = entries.get_mut(sid)?;
+        let is_target = entry.proxy_target(now) == Some(new_home);
+        entry.proxy.take_if(|_| is_target)?.offer
+    }
+
+    /// Registers connections that are about to be restored. Returns false if another node has
+    /// claimed a later epoch, which this node's log may not show yet.
+    pub(super) fn put_restored(&self, restored: Arc<Restored>) -> bool {
+        let mut entries = self.lock();
+        let entry = entries.entry(restored.session.sid.clone()).or_default();
+        let is_allowed = entry
+            .claim
+            .is_none_or(|(epoch, _)| epoch <= restored.session.epoch);
+        if is_allowed {
+            entry.awaiting_resume = Some(restored);
+        }
+        is_allowed
+    }
+
+    pub(super) fn take_restored(&self, sid: &ParticipantSid) -> Option<Arc<Restored>> {
+        self.lock().get_mut(sid)?.awaiting_resume.take()
+    }
+
+    /// All restored connections whose clients have not resumed.
+    pub(super) fn awaiting_resume(&self) -> Vec<Arc<Restored>> {
+        self.lock()
+            .values()
+            .filter_map(|entry| entry.awaiting_resume.clone())
+            .collect()
+    }
+}
+
+impl Entry {
+    fn proxy_target(&self, now: Instant) -> Option<NodeId> {
+        let proxy = self.proxy.as_ref()?;
+        (now < proxy.expires).then_some(proxy.new_home)
+    }
+
+    fn set_proxy(&mut self, now: Instant, new_home: NodeId, offer: Option<proto::ProxyOffer>) {
+        let expires = now + RETENTION;
+        self.proxy = Some(Box::new(Proxy {
+            new_home,
+            expires,
+            offer,
+        }));
+    }
+}
+
+impl StoredCheckpoint {
+    fn merge(&mut self, now: Instant, new: proto::Checkpoint) {
+        let parts = &mut self.parts;
+        if new.epoch < parts.epoch {
+            return;
+        }
+        if new.epoch > parts.epoch {
+            // The session snapshot stays valid in a new epoch. Connection snapshots do not.
+            *parts = proto::Checkpoint {
+                session: std::mem::take(&mut parts.session),
+                ..proto::Checkpoint::default()
+            };
+            (self.received_at, self.unneeded_since) = ([None; 2], None);
+        }
+        (parts.sid, parts.epoch) = (new.sid, new.epoch);
+        parts.number = parts.number.max(new.number);
+        let is_accepted = |part: &[u8]| (1..=PART_BYTES_MAX).contains(&part.len());
+        for (at, part) in self
+            .received_at
+            .iter_mut()
+            .zip([&new.publisher, &new.subscriber])
+        {
+            if is_accepted(part) {
+                *at = Some(now);
+            }
+        }
+        for (stored, part) in [
+            (&mut parts.publisher, new.publisher),
+            (&mut parts.subscriber, new.subscriber),
+            (&mut parts.session, new.session),
+            (
+                &mut parts.publisher_descriptions,
+                new.publisher_descriptions,
+            ),
+            (
+                &mut parts.subscriber_descriptions,
+                new.subscriber_descriptions,
+            ),
+        ] {
+            if is_accepted(&part) {
+                *stored = part;
+            }
+        }
+    }
+}
+
+fn participants(state: &State) -> impl Iterator<Item = &Arc<Participant>> {
+    state
+        .rooms
+        .values()
+        .flat_map(|room| room.participants.values())
+}

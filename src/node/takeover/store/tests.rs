@@ -1,0 +1,164 @@
+//! Merging, expiry and staleness of stored checkpoints and proxy offers.
+
+use flotilla_control::fixture::World;
+use flotilla_control::takeover::{Trigger, choose_mode};
+use flotilla_model::command::Command;
+use flotilla_model::fixture;
+
+use super::*;
+use crate::takeover::claim::checkpoints;
+use crate::takeover::floating::may_restore;
+
+fn sid() -> ParticipantSid {
+    "PA_a".into()
+}
+
+fn checkpoint(epoch: u64, publisher: &'static str, session: &'static str) -> proto::Checkpoint {
+    proto::Checkpoint {
+        sid: sid().0,
+        epoch,
+        publisher: publisher.into(),
+        session: session.into(),
+        ..proto::Checkpoint::default()
+    }
+}
+
+fn reply(store: &Store) -> proto::ClaimReply {
+    store.complete_reply(&sid(), proto::ClaimReply::default())
+}
+
+/// Three nodes, and one participant on node 1.
+fn world() -> World {
+    let mut world = World::new();
+    world.apply(Command::PutNode(fixture::node(3)));
+    world
+}
+
+fn participant(world: &World) -> &Participant {
+    participants(&world.state).next().expect("has joined")
+}
+
+#[test]
+fn parts_are_merged_and_older_epochs_are_ignored() {
+    let (now, store) = (Instant::now(), Store::new(NodeId(1)));
+    let parts = || store.checkpoint(&sid()).map(|stored| stored.parts);
+    store.put(now, checkpoint(2, "keys", ""));
+    store.put(now, checkpoint(2, "", "settings"));
+    store.put(now, checkpoint(1, "old keys", "old settings"));
+    assert_eq!(parts(), Some(checkpoint(2, "keys", "settings")));
+    store.put(now, checkpoint(3, "", ""));
+    assert_eq!(parts(), Some(checkpoint(3, "", "settings")));
+    let left = world().apply(fixture::leave("r", "a"));
+    store.handle_events(&world().state, &left);
+    assert_eq!(parts(), None);
+}
+
+/// An old checkpoint can lag the client by over 2¹⁵ packets, which breaks SRTP index estimation (RFC 3711 §3.3.1).
+#[test]
+fn a_claim_prefers_the_current_standby_to_a_former_one() {
+    let now = Instant::now();
+    let [home, standby, former] = [1, 2, 3].map(|id| Store::new(NodeId(id)));
+    let first = home.put_local(now, checkpoint(5, "first", ""));
+    former.put(now, first.clone());
+    standby.put(now, first);
+    standby.put(now, home.put_local(now, checkpoint(5, "last", "")));
+    let chosen = |stores: [&Store; 2]| {
+        let replies = stores.map(reply);
+        let trigger = Trigger::Resume {
+            previous: Epoch(6),
+            replaced: None,
+            proxied: None,
+        };
+        let decision = choose_mode(Epoch(7), trigger, &checkpoints(&replies));
+        replies[decision.checkpoint.expect("both have keys")].clone()
+    };
+    for stores in [[&standby, &former], [&former, &standby], [&home, &former]] {
+        let chosen = chosen(stores);
+        assert_eq!((&chosen.publisher[..], chosen.number), (&b"last"[..], 2));
+    }
+    // Numbers restart in each epoch.
+    assert_eq!(home.put_local(now, checkpoint(6, "next", "")).number, 1);
+    assert_eq!(chosen([&home, &standby]).epoch, 6);
+}
+
+#[test]
+fn a_checkpoint_that_arrives_after_the_departure_expires() {
+    let (now, store) = (Instant::now(), Store::new(NodeId(1)));
+    store.put(now, checkpoint(1, "keys", ""));
+    store.put_claim(now, &sid(), NodeId(2), Epoch(2));
+    for (seconds, left) in [(0, 1), (9, 1), (10, 0)] {
+        store.expire(now + Duration::from_secs(seconds), &State::default());
+        assert_eq!(store.checkpoint_count(), left, "after {seconds} s");
+    }
+    assert!(store.lock().is_empty());
+}
+
+#[test]
+fn a_checkpoint_expires_except_on_the_home_and_the_standby() {
+    let (now, world) = (Instant::now(), world());
+    let standby = world.state.keepers(participant(&world)).next();
+    for id in [1, 2, 3].map(NodeId) {
+        let store = Store::new(id);
+        let parts = checkpoint(participant(&world).epoch.0, "keys", "");
+        store.put(now, proto::Checkpoint { number: 7, ..parts });
+        let is_needed = id == NodeId(1) || Some(id) == standby;
+        for (seconds, is_stored) in [(0, true), (9, true), (10, is_needed)] {
+            store.expire(now + Duration::from_secs(seconds), &world.state);
+            let number = if is_stored { 7 } else { 0 };
+            assert_eq!(reply(&store).number, number, "node {id} after {seconds} s");
+            assert_eq!(reply(&store).publisher.is_empty(), !is_stored);
+        }
+    }
+}
+
+/// Node 3 has a checkpoint of node 1, and receives none from any later home.
+#[test]
+fn a_checkpoint_is_superseded_once_another_node_may_have_restored_it() {
+    let is_superseded = |homes: &[u64], misses_events: bool| {
+        let (store, mut world) = (Store::new(NodeId(3)), world());
+        let epoch = participant(&world).epoch;
+        store.put(Instant::now(), checkpoint(epoch.0, "keys", ""));
+        for home in homes {
+            let before = world.state.clone();
+            let events = world.rehome(*home);
+            if !misses_events {
+                store.handle_events(&before, &events);
+            }
+        }
+        if misses_events {
+            store.handle_gap(&world.state);
+        }
+        let stored = store.checkpoint(&sid()).expect("is stored");
+        !may_restore(&stored, Epoch(u64::MAX), Duration::ZERO)
+    };
+    assert!(!is_superseded(&[3], false));
+    assert!(!is_superseded(&[1, 3], false), "node 1 had a new epoch");
+    assert!(is_superseded(&[2, 3], false));
+    assert!(is_superseded(&[2, 3], true));
+    assert!(!is_superseded(&[], true));
+}
+
+#[test]
+fn a_proxy_offer_is_taken_once_and_only_by_its_new_home() {
+    let (now, store, sid) = (Instant::now(), Store::new(NodeId(1)), sid());
+    let offer = || proto::ProxyOffer {
+        epoch: 17,
+        publisher: "sealed".into(),
+        ..Default::default()
+    };
+    let claim = |node| store.put_claim(now, &sid, NodeId(node), Epoch(18));
+    let take = |node| store.take_offer(now, &sid, NodeId(node));
+    claim(2);
+    assert_eq!(store.proxy_target(now, &sid), Some(NodeId(2)));
+    assert_eq!(take(2), None, "the proxy has not started");
+    assert_eq!(store.proxy_target(now, &sid), None);
+    store.put_offer(now, &sid, NodeId(2), offer());
+    claim(2);
+    assert_eq!(take(3), None);
+    assert_eq!(store.take_offer(now + RETENTION, &sid, NodeId(2)), None);
+    assert_eq!(take(2), Some(offer()));
+    assert_eq!(take(2), None);
+    store.put_offer(now, &sid, NodeId(2), offer());
+    claim(3);
+    assert_eq!((take(2), take(3)), (None, None), "the last claim wins");
+}
