@@ -1,5 +1,5 @@
-//! Bugs that are planted to see whether the simulator finds them. Each is a wrong decision in one place;
-//! a run without one of them is a run of the product's own decisions.
+//! Bugs that are planted to test that the simulator detects them. Each bug changes one decision. A
+//! run without a planted bug uses the production logic unchanged.
 
 use std::fmt;
 
@@ -12,10 +12,10 @@ macro_rules! bugs {
         }
 
         impl Bug {
-            /// All of them.
+            /// All planted bugs.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// Its name in plans and tables.
+            /// Returns the name used in plans and reports.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -27,49 +27,50 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// A log entry is acknowledged before the disk has it.
+    /// A log entry is acknowledged before it is synced to disk.
     AckBeforeSync = "ack-before-sync",
-    /// A vote is not on disk when it is given.
+    /// A vote is granted without being persisted.
     VoteForgotten = "vote-forgotten",
-    /// A leader takes its own copy for a quorum.
+    /// An entry is committed once a single voter has it.
     CommitAlone = "commit-alone",
-    /// Voters stand after the same time, each time.
+    /// The election timeout is not randomized.
     ElectionTimeoutFixed = "election-timeout-fixed",
     /// A snapshot leaves the revoked tokens out.
     SnapshotForgetsRevocations = "snapshot-forgets-revocations",
-    /// A linearizable read answers from what is applied here.
+    /// A linearizable read skips ReadIndex and uses the local state.
     ReadWithoutIndex = "read-without-index",
-    /// A retry goes by a new request id.
+    /// A retried proposal gets a new request id.
     RetryUnderNewId = "retry-under-new-id",
-    /// Engines send whether or not the lease holds.
+    /// The media engine sends without checking the lease.
     LeaseNotAsked = "lease-not-asked",
-    /// One node's impression is a verdict.
+    /// The leader declares a node lost without indirect pings.
     VerdictAlone = "verdict-alone",
-    /// A node counts the silence of a node that rests on its promise.
+    /// A node allows an idle peer to pause its pings, but still counts the pause as silence.
     PromiseForgotten = "promise-forgotten",
-    /// The former home is not asked to let go and does not look at the log.
+    /// The previous home gets no claim and ignores the participant's move in the log.
     FormerHomeKeepsOn = "former-home-keeps-on",
-    /// An engine takes relay packets of any epoch.
+    /// The media engine accepts relayed packets of any epoch.
     RelayEpochNotChecked = "relay-epoch-not-checked",
-    /// An engine goes on relaying what nobody wants.
+    /// The media engine keeps relaying a track that has no remote subscriber.
     RelayLeaked = "relay-leaked",
-    /// Data is not kept for those who move.
+    /// Data messages are not replayed to a participant that has moved.
     MovesNotReplayed = "moves-not-replayed",
-    /// Data is handed on before the state it was sent in.
+    /// A data message is delivered before the node has applied the sender's revision.
     AheadNotWaited = "ahead-not-waited",
-    /// A session that is taken over says that it has everything the client sent.
+    /// After a takeover, the session acknowledges the highest sequence number that any one node
+    /// has.
     SequenceFromOneNode = "sequence-from-one-node",
-    /// The mesh sends again what was acknowledged.
+    /// The mesh delivers retransmitted frames twice.
     MeshRepeats = "mesh-repeats",
-    /// People without a session leave at once.
+    /// Participants without a session are removed without waiting for the resume timeout.
     OrphansLeaveAtOnce = "orphans-leave-at-once",
-    /// A node leaves out a change of the feed.
+    /// A node skips an item of the change feed.
     FeedSkips = "feed-skips",
     /// A resume is answered with a new session.
     ResumeMakesNewSession = "resume-makes-new-session",
-    /// A room is closed when the last one at a node leaves it.
+    /// A room is closed when its last participant on one node leaves.
     RoomClosedWhenLocallyEmpty = "room-closed-when-locally-empty",
-    /// The leader's time limits go by the clock of each replica.
+    /// Each replica applies commands with its own clock instead of the leader's timestamp.
     ClockInApply = "clock-in-apply",
 }
 

@@ -1,6 +1,8 @@
-//! A client as the SDKs behave (`docs`: LiveKit's JS and native cores): it joins, publishes, sends numbered
-//! messages, resumes through whatever node the balancer leads it to, keeps what it sent, and joins anew
-//! only when it is told to or has given up.
+//! A simulated client that behaves like LiveKit's JS and native SDKs.
+//!
+//! The client joins, publishes and sends numbered data messages, which it buffers for
+//! retransmission. It resumes on the node that the load balancer picks. It rejoins only on request
+//! or after its resume attempts fail.
 
 use std::collections::BTreeMap;
 
@@ -21,87 +23,87 @@ use crate::time::{Time, ms, secs};
 use crate::witness::Fact;
 use crate::world::{What, World};
 
-/// Lane of a signal connection; its number is added.
+/// Base stream id of signal connections. The connection id is added to it.
 const SIGNAL: u64 = 1 << 30;
-/// How often a client does something.
+/// Interval between a client's ticks.
 const BEAT: u64 = ms(400);
-/// How long an attempt to connect or to resume may take.
+/// Timeout for one attempt to connect or resume.
 const ATTEMPT_MAX: u64 = secs(5);
-/// Attempts to resume before it joins anew.
+/// Number of failed resume attempts after which the client rejoins.
 const ATTEMPTS: u32 = 10;
-/// Media that cannot be reached for so many beats has failed.
+/// Number of ticks without connectivity after which the media connection has failed.
 const MISSES: u32 = 6;
-/// Signal silence after which the connection is given up.
+/// Idle timeout of the signal connection.
 const SILENCE_MAX: u64 = secs(15);
 
-/// After the healing people begin something new for so long, and talk for so long.
+/// Time after the faults heal at which clients stop sending signal requests.
 const BEGINS_MAX: u64 = secs(32);
 const TALKS_MAX: u64 = secs(39);
 
 /// A client's timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Timer {
-    /// It wants in.
+    /// The client joins its room.
     Join,
-    /// Something may happen.
+    /// The periodic tick, which checks connectivity and performs a random action.
     Beat,
-    /// The next attempt, if nothing else has happened since (number of the turn).
+    /// Retries the connection, unless the given generation is outdated.
     Again(u64),
-    /// An attempt has taken too long (its connection).
+    /// The connection attempt with this id timed out.
     Late(u64),
 }
 
-/// Where it stands.
+/// The state of a client's signal connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// Not there and not trying.
+    /// Not in the room and not connecting.
     Out,
-    /// A connection is being opened: its number, its node, whether it is to resume.
+    /// Connecting. Holds the connection id, the node id and whether this is a resume.
     Opening(u64, u64, bool),
-    /// In the room, on this connection with this node.
+    /// In the room. Holds the connection id and the node id.
     In(u64, u64),
-    /// Its connection is gone; it will try again.
+    /// Disconnected and waiting to retry.
     Broken,
 }
 
-/// A client.
+/// A simulated SDK client.
 #[derive(Debug)]
 pub struct Client {
-    /// Its number.
+    /// Index in [`World::clients`].
     pub number: usize,
-    /// Its identity.
+    /// Participant identity.
     pub identity: String,
-    /// Its room.
+    /// Room name.
     pub room: String,
-    /// Where it stands.
+    /// State of the signal connection.
     pub phase: Phase,
-    /// Its session.
+    /// Participant sid of the current session.
     pub sid: Option<ParticipantSid>,
-    /// Its media connection.
+    /// The current media connection.
     pub association: Option<Association>,
-    /// When its token was issued, seconds after the beginning.
+    /// Issue time of the access token, in seconds since the run started.
     pub issued_at: u64,
-    /// It wants to be in the room.
+    /// Whether the client tries to join the room.
     pub wants_in: bool,
-    /// Since when something is wrong with its connection; `None`: all is well.
+    /// Start of the current signal or media outage. `None` while connected.
     pub unwell_since: Option<Time>,
-    /// Since when all is well.
+    /// End of the last outage.
     pub well_since: Time,
-    /// Since when it was not, before that.
+    /// Start of the last outage that has ended.
     pub unwell_from: Time,
-    /// It gave its session up, or was told to.
+    /// Whether the client abandoned its session, by itself or at the server's request.
     pub gave_up: bool,
-    /// Its tracks.
+    /// Number of packets sent on each published track.
     pub tracks: BTreeMap<TrackSid, u64>,
-    /// What it sent, by number.
+    /// Sent data messages with their sequence numbers, buffered for retransmission.
     pub sent: Vec<(u32, Bytes)>,
-    /// Last numbers received, by sender.
+    /// Last sequence number received from each sender.
     pub received: BTreeMap<ParticipantSid, u32>,
-    /// Whom it sees.
+    /// Identities of the remote participants.
     pub others: BTreeMap<ParticipantSid, String>,
-    /// When it last got a packet of a track.
+    /// Arrival time of the last packet of each track.
     pub heard: BTreeMap<TrackSid, Time>,
-    /// Builds on the Rust core.
+    /// Whether the client models an SDK built on the Rust core, instead of the JS SDK.
     native: bool,
     turn: u64,
     attempts: u32,
@@ -114,7 +116,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// One that has not come yet.
+    /// Creates a client that has not joined yet.
     #[must_use]
     pub fn new(number: usize, rng: &mut Rng) -> Self {
         let rooms = 1 + number / 6;
@@ -191,20 +193,20 @@ impl Client {
         }
     }
 
-    /// It is in the room, by its own view.
+    /// Returns true if the client considers itself in the room.
     #[must_use]
     pub const fn is_in(&self) -> bool {
         matches!(self.phase, Phase::In(..))
     }
 
-    /// A packet of a track reaches it.
+    /// Records a media packet if it arrives on the current media connection.
     pub fn hears(&mut self, now: Time, association: Association, track: &TrackSid) {
         if self.association == Some(association) {
             self.heard.insert(track.clone(), now);
         }
     }
 
-    /// For how long it was unwell last, if it still is or was a moment ago.
+    /// Returns the length of the current outage, or of one that ended in the last five seconds.
     fn away(&self, now: Time) -> u64 {
         const MOMENT: u64 = secs(5);
         match self.unwell_since {
@@ -227,7 +229,7 @@ impl Client {
         self.resend_above = None;
     }
 
-    /// What it says of its session when it resumes.
+    /// Builds the `SyncState` request that follows a resume.
     fn sync_state(&self) -> proto::SyncState {
         proto::SyncState {
             publish_tracks: self
@@ -255,7 +257,7 @@ impl Client {
 }
 
 impl World {
-    /// A client's timer.
+    /// Handles a client's expired timer.
     pub fn client_timer(&mut self, number: usize, timer: Timer) {
         match timer {
             Timer::Join => {
@@ -288,7 +290,7 @@ impl World {
         }
     }
 
-    /// The node that a balancer leads to: mostly one that is ready, as of a moment ago.
+    /// Picks a random node as a load balancer would, preferring ready nodes.
     fn balance(&mut self) -> Option<u64> {
         let up = |id: &u64| self.nodes[id].process.is_some() && !self.nodes[id].removed;
         let all: Vec<u64> = self.nodes.keys().copied().filter(up).collect();
@@ -359,7 +361,7 @@ impl World {
         self.again(number, wait);
     }
 
-    /// The signal connection or the media is gone: it resumes.
+    /// Closes the signal connection after a signal or media failure, and schedules a resume.
     fn broken(&mut self, number: usize, within: u64) {
         let client = &mut self.clients[number];
         if let Phase::In(connection, node) = client.phase {
@@ -380,7 +382,7 @@ impl World {
         self.again(number, wait);
     }
 
-    /// A message for a client.
+    /// Handles a message that arrives at a client.
     pub fn client_receives(&mut self, number: usize, from: End, message: Message) {
         let End::Node(node) = from else {
             return;
@@ -400,7 +402,7 @@ impl World {
                 self.net
                     .close((End::Client(number), from, SIGNAL + connection));
                 match status {
-                    // The balancer tries another one.
+                    // The connection was refused, so the load balancer tries another node.
                     0 => {
                         client.phase = Phase::Broken;
                         client.turn += 1;
@@ -564,7 +566,7 @@ impl World {
         }
     }
 
-    /// It is out and stays out for a while.
+    /// Ends the client's session and schedules a new join in one to four seconds.
     fn ended(&mut self, number: usize) {
         let client = &mut self.clients[number];
         client.phase = Phase::Out;
@@ -604,7 +606,7 @@ impl World {
         let sender = ParticipantSid(packet.participant_sid);
         let client = &mut self.clients[number];
         let last = client.received.get(&sender).copied();
-        // SDKs drop what they have.
+        // SDKs drop duplicate messages.
         if last.is_some_and(|last| packet.sequence <= last) {
             self.witness.coverage.repeats_dropped += 1;
             return;
@@ -667,7 +669,7 @@ impl World {
         );
     }
 
-    /// What the node does not have yet, after a resume.
+    /// Retransmits the data messages that the node did not acknowledge in its resume response.
     fn send_again(&mut self, number: usize) {
         let client = &mut self.clients[number];
         let (Some(above), Some(association)) = (client.resend_above.take(), client.association)
@@ -694,7 +696,7 @@ impl World {
         })
     }
 
-    /// Whether a client's media can reach its node and back at present, as consent checks find out.
+    /// Returns true if ICE consent checks between the client and its node would succeed.
     fn has_media(&self, number: usize) -> bool {
         let Some(association) = self.clients[number].association else {
             return false;
@@ -748,7 +750,7 @@ impl World {
         self.work(number);
     }
 
-    /// What people do.
+    /// Sends a packet on each published track and performs a random action.
     fn work(&mut self, number: usize) {
         let client = &mut self.clients[number];
         let roll = client.rng.below(1000);
@@ -774,14 +776,14 @@ impl World {
         }
         let since_heal = self.now.0.saturating_sub(ms(self.plan.heal_ms()));
         let roll = match since_heal {
-            // Towards the end everything has to arrive that was begun.
+            // Clients stop before the run ends, so that in-flight requests and messages complete.
             BEGINS_MAX.. if roll >= 400 => return,
             TALKS_MAX.. => return,
             _ => roll,
         };
         let client = &mut self.clients[number];
         match roll {
-            // Some say much at once.
+            // A burst of messages.
             0..30 if association.is_some() => {
                 for _ in 0..5 {
                     self.send_data(number);
@@ -834,7 +836,7 @@ impl World {
         }
     }
 
-    /// It leaves of its own wish, and comes back later.
+    /// Makes the client leave voluntarily. It joins again later.
     fn leave(&mut self, number: usize) {
         let request = proto::LeaveRequest {
             reason: proto::DisconnectReason::ClientInitiated as i32,

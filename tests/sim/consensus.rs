@@ -1,5 +1,5 @@
-//! A node's side of the log: proposals until they are applied here, linearizable reads, the feed, and what
-//! a leader does by itself. Models `flotilla_raft`'s proposer, reader, feed and duty.
+//! A node's use of the Raft log: proposals, linearizable reads, the change feed and the leader's
+//! periodic tasks. Models the corresponding parts of `flotilla_raft`.
 
 use std::sync::Arc;
 
@@ -18,17 +18,17 @@ use crate::time::{Time, ms, secs};
 use crate::witness::Fact;
 use crate::world::{What, World};
 
-/// How long a proposal is tried.
+/// Timeout for a proposal, including retries.
 const PROPOSE_MAX: u64 = secs(5);
-/// How long a read is tried.
+/// Default timeout for a linearizable read, including retries.
 const READ_MAX: u64 = secs(5);
-/// A leader that says nothing for so long is asked again.
+/// Time after which an unanswered proposal is sent to the leader again.
 const STALL: u64 = ms(1500);
-/// How long a voter may be unreachable before a learner takes its place. The product's default is a minute.
+/// Time after which a learner replaces an unreachable voter. The production default is a minute.
 const REPLACE_AFTER: u64 = secs(20);
 
 impl World {
-    /// Runs something on a replica and carries out what follows.
+    /// Calls `act` on a node's replica and handles the outputs.
     pub fn replica(
         &mut self,
         id: u64,
@@ -91,7 +91,7 @@ impl World {
         }
     }
 
-    /// The disk has done.
+    /// Handles the completion of a disk sync up to log index `index`.
     pub fn disk_synced(&mut self, id: u64, index: u64) {
         self.process(id).syncing = None;
         self.replica(id, |replica, _, _, out| replica.synced(index, out));
@@ -124,7 +124,8 @@ impl World {
         self.resolve_reads(id);
     }
 
-    /// An entry is applied somewhere for the first time: what it says of the world as it is.
+    /// Reports an entry's node losses and departures to the invariants, with the true state of the
+    /// nodes and clients. Runs when the first replica applies the entry.
     fn note_first(&mut self, advance: &Advance) {
         for (Entry { command, .. }, (_, result)) in
             advance.entry.commands.iter().zip(&advance.outcomes)
@@ -181,19 +182,19 @@ impl World {
         }
     }
 
-    /// Proposes a change.
+    /// Proposes a command under a new request id.
     pub fn propose(&mut self, id: u64, command: Command, waiter: Waiter) -> RequestId {
         let request = self.new_request();
         self.propose_as(id, request, (command, None), waiter);
         request
     }
 
-    /// A request's id.
+    /// Returns a random request id.
     pub fn new_request(&mut self) -> RequestId {
         RequestId(u128::from(self.rng.next()) << 64 | u128::from(self.rng.next()))
     }
 
-    /// Proposes a change under an id, with its origin if a session asks for it.
+    /// Proposes a command under the given request id. Commands of sessions carry their origin.
     pub fn propose_as(
         &mut self,
         id: u64,
@@ -214,7 +215,7 @@ impl World {
         self.send_proposals(id);
     }
 
-    /// Verdicts of a term in which this node does not lead any more come to nothing.
+    /// Fails pending node-loss proposals if this node no longer leads the term they were made in.
     fn drop_verdicts(&mut self, id: u64) {
         let node = self.node(id);
         let (leads, term) = (node.replica.leads(), node.replica.term());
@@ -263,7 +264,7 @@ impl World {
             }
             pending.sent = Some(now);
             commands.push(Entry {
-                // The leader's stamp counts.
+                // The leader sets the timestamp.
                 at: UnixMillis(0),
                 request: *request,
                 command: pending.command.clone(),
@@ -318,7 +319,7 @@ impl World {
         renamed
     }
 
-    /// A message of another replica, or of its node.
+    /// Handles a Raft message from node `from`.
     pub fn raft_receives(&mut self, id: u64, from: u64, message: RaftMessage) {
         match message {
             RaftMessage::Forward { commands } => {
@@ -349,7 +350,7 @@ impl World {
         }
     }
 
-    /// Asks for a state that has everything acknowledged so far.
+    /// Starts a linearizable read. `within` overrides the timeout, in microseconds.
     pub fn read(&mut self, id: u64, reader: Reader, within: Option<u64>) {
         let floor = self.witness.acknowledged_index();
         let deadline = self.now + within.unwrap_or(READ_MAX);
@@ -439,7 +440,7 @@ impl World {
         }
     }
 
-    /// The log's share of a node's tick.
+    /// Ticks the replica, retries and times out requests, and runs the leader's periodic tasks.
     pub fn consensus_tick(&mut self, id: u64) {
         self.replica(id, |replica, now, rng, out| replica.tick(now, rng, out));
         self.send_proposals(id);
@@ -474,7 +475,8 @@ impl World {
         }
     }
 
-    /// A live learner takes the place of a voter that has been silent for long, and learners fill up.
+    /// Promotes a learner if voters are missing, or demotes an unreachable voter to make room for
+    /// one.
     fn keep_voters(&mut self, id: u64) {
         let now = self.now;
         let target = self.plan.voters as usize;
@@ -500,7 +502,8 @@ impl World {
                 learners.remove(&ready);
                 voters.insert(ready);
             }
-            // One at a time: the dead one first, so that the majority stays what it is or falls.
+            // Change one member at a time. Demote the dead voter first, so that the quorum size
+            // does not grow.
             (Some(_), Some(dead)) if voters.len() >= target && voters.len() > 1 => {
                 voters.remove(&dead);
                 learners.insert(dead);
@@ -512,7 +515,7 @@ impl World {
         });
     }
 
-    /// The feed has something to pass on.
+    /// Schedules the next step of a node's change feed, unless one is scheduled.
     pub fn feed_soon(&mut self, id: u64) {
         let (least, most) = self.node(id).feed;
         let wait = self.rng.range(least, most);
@@ -525,7 +528,7 @@ impl World {
         }
     }
 
-    /// One step of a node's follower: `control::Follower::run` with its parts.
+    /// Dispatches the next item of the change feed to the engine and the rooms.
     pub fn follow_feed(&mut self, id: u64) {
         let (now, wall) = (self.instant(), self.wall(id));
         let state = Arc::clone(self.node(id).replica.state());
@@ -596,7 +599,7 @@ impl World {
         }
     }
 
-    /// Whether the state applied at a node says that it drains.
+    /// Returns true if the node's own applied state lists it as serving.
     #[must_use]
     pub fn is_serving(&self, id: u64) -> bool {
         let state = self.nodes[&id].replica.state();
@@ -604,7 +607,7 @@ impl World {
         record.is_some_and(|record| record.state == flotilla_model::cluster::NodeState::Serving)
     }
 
-    /// Wall clock of a node.
+    /// Returns the time on a node's wall clock.
     #[must_use]
     pub fn wall(&self, id: u64) -> UnixMillis {
         self.nodes[&id].wall.at(self.now)

@@ -1,5 +1,5 @@
-//! A node's ticks, its pulses, verdicts and lease: drives the product's `SignBook`, `Judge`, `Guard`,
-//! `Orphans` and plans as its tasks do.
+//! A node's periodic work: pings, failure detection, lease renewal, orphan removal, draining and
+//! rebalancing. Drives the state machines of `flotilla_control` as the server's tasks do.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,19 +24,19 @@ use crate::time::{Time, ms, secs};
 use crate::witness::Fact;
 use crate::world::{What, World};
 
-/// Pings per bound of silence, as the product sends them.
+/// Ping interval: a fifth of the failure detection timeout, as in production.
 const PING: u64 = BOUND.as_micros() as u64 / 5;
-/// Shortest and longest pause between knocks.
+/// Minimum and maximum backoff between connect probes.
 const KNOCK: (u64, u64) = (ms(10), ms(100));
-/// How long a knock may go unanswered.
+/// Timeout for a connect probe.
 const KNOCK_MAX: u64 = ms(250);
-/// A disk that is not done for so long is an ailment.
+/// The node is unhealthy if a disk sync takes this long.
 const AILING_AFTER: u64 = secs(1);
-/// Lane of pulses.
+/// Stream id of pings.
 const PULSE: u64 = 1;
 
 impl World {
-    /// A node's timers.
+    /// Runs a node's periodic work and schedules its next tick.
     pub fn tick(&mut self, id: u64) {
         let boot = self.process(id).boot;
         self.after(TICK, What::Tick(id, boot));
@@ -73,7 +73,8 @@ impl World {
         }
     }
 
-    /// Asks the judge or the guard, with everything the node knows.
+    /// Calls `decide` with the node's view of the cluster, its failure detector and its lease
+    /// state.
     fn view<T>(
         &mut self,
         id: u64,
@@ -90,7 +91,7 @@ impl World {
             .map(|id| NodeId(*id))
             .collect();
         let leader = node.replica.leader().map(NodeId);
-        let process = node.process.as_mut().expect("it runs");
+        let process = node.process.as_mut().expect("the node is running");
         let view = View {
             now,
             leader,
@@ -220,7 +221,7 @@ impl World {
         }
     }
 
-    /// Signs of life and questions about them.
+    /// Handles pings, connect probes, indirect pings and their responses.
     pub fn sign_receives(&mut self, id: u64, from: u64, message: Message) {
         let now = self.instant();
         let here = self.now;
@@ -391,14 +392,14 @@ impl World {
         }
     }
 
-    /// Whether a node says that it is unwell.
+    /// Returns true if the node reports itself unhealthy because a disk sync is overdue.
     fn is_ailing(&self, id: u64) -> bool {
         let process = self.nodes[&id].process.as_ref();
         let since = process.and_then(|process| process.syncing);
         since.is_some_and(|since| self.now - since > AILING_AFTER)
     }
 
-    /// Signs are kept of these nodes.
+    /// Sets the peers whose liveness the node tracks.
     pub fn listen_to(&mut self, id: u64, others: &BTreeSet<u64>) {
         let (now, here) = (self.instant(), self.now);
         let process = self.process(id);
@@ -470,7 +471,7 @@ impl World {
         self.read(id, Reader::Return, None);
     }
 
-    /// The log has been read on the way back.
+    /// Continues lease recovery after its linearizable read. `done` is false on timeout.
     pub fn return_read(&mut self, id: u64, done: bool) {
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
@@ -491,7 +492,8 @@ impl World {
         }
     }
 
-    /// Nothing is on its way into the log any more that the read did not show.
+    /// Continues lease recovery after its barrier write, which flushes entries that the read did
+    /// not see.
     pub fn return_written(&mut self, id: u64, done: bool) {
         let now = self.now;
         let state = Arc::clone(self.node(id).replica.state());
@@ -504,7 +506,7 @@ impl World {
         }
     }
 
-    /// The record has been written on the way back.
+    /// Continues lease recovery after the node has proposed its node record again.
     pub fn return_registered(&mut self, id: u64, done: bool) {
         if done {
             self.process(id).returning = Return::Strays(self.now);
@@ -529,7 +531,7 @@ impl World {
         }
     }
 
-    /// Whether a node may send now, by its own clock.
+    /// Returns true if the node's lease allows it to send now.
     #[must_use]
     pub fn may_send(&self, id: u64) -> bool {
         let lease = self.nodes[&id]
@@ -540,7 +542,7 @@ impl World {
             || lease.is_some_and(|lease| lease.holds(self.instant()))
     }
 
-    /// Orphans, drains and balance, at their intervals.
+    /// Runs orphan removal, draining and rebalancing at their intervals.
     fn duties(&mut self, id: u64) {
         let ticks = self.process(id).ticks;
         if ticks.is_multiple_of(20) {
@@ -575,7 +577,7 @@ impl World {
         }
     }
 
-    /// The log has been read for orphans whose time is over.
+    /// Removes the timed-out orphans that a linearizable read has confirmed.
     pub fn orphans_read(&mut self, id: u64, due: Vec<Orphan>, done: bool) {
         if !done {
             return;
@@ -642,7 +644,7 @@ impl World {
         }
     }
 
-    /// When a moment is, for the product's parts.
+    /// Converts virtual time to the `Instant` that production code takes.
     #[must_use]
     pub fn moment(&self, time: Time) -> std::time::Instant {
         self.base.instant(time)

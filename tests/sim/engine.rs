@@ -1,6 +1,7 @@
-//! A node's media engine as far as control is concerned: which track comes from where under which epoch,
-//! who gets it, and what may be sent. Fed by the product's reconciler and sessions; a packet is a number.
-//! Models `flotilla_media::engine`'s rules for relays and leases; the engine itself is tested with packets.
+//! A model of the media engine's routing state: track sources, epochs and subscribers.
+//!
+//! The production reconciler and sessions send it commands. It follows the relay and lease rules of
+//! `flotilla_media::engine`, but a packet is only a sequence number.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,18 +17,18 @@ use crate::time::ms;
 use crate::witness::{Fact, Packet};
 use crate::world::{What, World};
 
-/// A session's peer.
+/// The media connection of one session.
 #[derive(Debug)]
 pub struct Peer {
-    /// Client.
+    /// Index of the client.
     pub client: usize,
-    /// Media is up.
+    /// Whether the connectivity check has succeeded.
     pub connected: bool,
-    /// Another node may serve its client.
+    /// Whether sending is suspended because another node may serve the client.
     pub quiet: bool,
-    /// Tracks that it publishes, by epoch.
+    /// Published tracks with their epochs.
     pub tracks: BTreeMap<TrackSid, Epoch>,
-    /// Tracks that it is sent.
+    /// Subscribed tracks.
     pub subscribed: BTreeSet<TrackSid>,
 }
 
@@ -36,16 +37,16 @@ pub struct Peer {
 pub struct Engine {
     /// Peers by session.
     pub peers: BTreeMap<u64, Peer>,
-    /// Where tracks are relayed to.
+    /// Destination nodes of each relayed track.
     pub outgoing: BTreeMap<TrackSid, BTreeSet<NodeId>>,
-    /// Where tracks are relayed from, by epoch.
+    /// Source node and epoch of each remote track.
     pub incoming: BTreeMap<TrackSid, (NodeId, Epoch)>,
-    /// Other nodes' starts.
+    /// Boot ids of the other nodes.
     pub links: BTreeMap<NodeId, BootId>,
 }
 
 impl Engine {
-    /// An order of the reconciler.
+    /// Handles a command from the reconciler.
     pub fn order(&mut self, command: Command) {
         match command {
             Command::SetLink { node, boot, .. } => {
@@ -89,7 +90,7 @@ impl Engine {
     }
 }
 
-/// What an engine finds out about a track.
+/// Returns the codec description that a real engine would report for the track.
 fn described(track: &Track) -> Vec<TrackCodec> {
     let mime = if track.kind == Kind::Video {
         "video/vp8"
@@ -114,7 +115,7 @@ fn described(track: &Track) -> Vec<TrackCodec> {
 }
 
 impl World {
-    /// A session's order.
+    /// Handles a media command from a session.
     pub fn order(&mut self, id: u64, key: u64, client: usize, command: media::Command) {
         let boot = self.process(id).boot;
         if let media::Command::CreatePeers { .. } = &command {
@@ -180,7 +181,7 @@ impl World {
         }
     }
 
-    /// The engine tries to reach a session's client.
+    /// Sends a connectivity check to a session's client, and repeats it until the peer connects.
     pub fn engine_checks(&mut self, id: u64, key: u64) {
         let boot = self.process(id).boot;
         let Some(peer) = self.process(id).engine.peers.get(&key) else {
@@ -205,7 +206,7 @@ impl World {
         self.after(ms(200), What::Check(id, boot, key));
     }
 
-    /// The client has answered.
+    /// Marks a session's peer as connected and opens its data channels.
     pub fn engine_reached(&mut self, id: u64, key: u64) {
         let boot = self.process(id).boot;
         let Some(peer) = self.process(id).engine.peers.get_mut(&key) else {
@@ -225,7 +226,7 @@ impl World {
         }
     }
 
-    /// A client's packet for its session's peer.
+    /// Relays and forwards a media packet from a publisher.
     pub fn engine_receives(&mut self, id: u64, key: u64, track: TrackSid, number: u64) {
         let peer = self.process(id).engine.peers.get(&key);
         let epoch = peer
@@ -256,7 +257,7 @@ impl World {
         self.forward(id, &track, epoch, number);
     }
 
-    /// A relayed packet.
+    /// Forwards a relayed packet if its source node, boot id and epoch are the expected ones.
     pub fn engine_relayed(
         &mut self,
         id: u64,

@@ -1,5 +1,5 @@
-//! Carries a plan's faults out, takes them back, heals; and the administrator, whose changes race with
-//! them.
+//! Injects and reverts the faults of a plan. Also simulates an administrator whose requests race
+//! with the faults.
 
 use std::collections::BTreeSet;
 
@@ -16,36 +16,36 @@ use crate::time::{Time, WallClock, ms};
 use crate::witness::Fact;
 use crate::world::{What, World};
 
-/// What is to be taken back.
+/// The action that reverts a fault.
 #[derive(Debug)]
 pub enum Undo {
-    /// Processes that start again.
+    /// Restarts these nodes.
     Start(Vec<u64>),
-    /// A process that goes on.
+    /// Resumes a paused process.
     Thaw(u64),
-    /// Ways that are free again.
+    /// Restores these directed links.
     Mend(Vec<(End, End)>),
-    /// On and off: the ways, and whether they are cut now.
+    /// Stops flapping. Holds the links and whether they are currently cut.
     Flap(Vec<(End, End)>, bool),
-    /// A process that comes and goes.
+    /// Ends a node's crash loop.
     Crashes(u64),
-    /// The network is clear again.
+    /// Restores normal network delay and loss.
     Clear,
-    /// A disk is quick again.
+    /// Restores a node's normal disk latency.
     Disk(u64),
-    /// A follower is in time again.
+    /// Restores the normal delay of a node's change feed.
     Feed(u64),
-    /// A node serves again.
+    /// Returns a drained node to service.
     Serve(u64),
-    /// A new node joins.
+    /// Adds a new node in place of a removed one.
     Join,
 }
 
-/// Most difference between clocks that the product accepts of a node that joins.
+/// Maximum clock skew that a cluster accepts from a joining node.
 const CLOCK_SKEW_MS: u64 = 5_000;
-/// How often a flapping way changes.
+/// Minimum and maximum time between state changes of a flapping link.
 const FLAP: (u64, u64) = (ms(200), ms(1500));
-/// How long a process that crashes again and again is away, mostly and at most, and how long it lives.
+/// Downtime ranges of a process in a crash loop: the usual range and a longer one.
 const AWAY: [(u64, u64); 2] = [(ms(1), ms(20)), (ms(20), ms(300))];
 const LIVES: (u64, u64) = (ms(1), ms(1500));
 
@@ -131,7 +131,7 @@ impl World {
                 })
             }
             _ => {
-                // Halves; each client is on one side.
+                // Split nodes and clients randomly into two partitions.
                 let mut side = BTreeSet::from([own]);
                 let all: Vec<End> = others.iter().chain(&clients).copied().collect();
                 for end in &all {
@@ -152,7 +152,7 @@ impl World {
         }
     }
 
-    /// A fault begins.
+    /// Injects the plan's fault with index `number` and schedules its end.
     pub fn begin_fault(&mut self, number: usize) {
         if self.healed {
             return;
@@ -210,7 +210,8 @@ impl World {
                 Undo::Clear
             }
             Kind::Clock => {
-                // As far apart as nodes may be that join, and a crystal a hundred times worse than others.
+                // Up to the skew allowed at join, and a hundred times the drift of an ordinary
+                // clock.
                 let offset_ms = self.rng.below(2 * CLOCK_SKEW_MS) as i64 - CLOCK_SKEW_MS as i64;
                 let drift_ppm = self.rng.below(20_000) as i64 - 10_000;
                 self.node(id).wall = WallClock {
@@ -253,7 +254,7 @@ impl World {
         self.after(ms(fault.for_ms), What::Undo(number));
     }
 
-    /// A way that flaps changes, or a process that comes and goes.
+    /// Toggles a flapping link or a crash-looping process, and schedules the next toggle.
     pub fn flap(&mut self, number: usize, on: bool) {
         if let Some(Undo::Crashes(id)) = self.undo.get(&number) {
             let id = *id;
@@ -290,7 +291,7 @@ impl World {
         self.after(wait, What::Flap(number, !on));
     }
 
-    /// A fault ends.
+    /// Reverts the plan's fault with index `number`.
     pub fn end_fault(&mut self, number: usize) {
         let Some(undo) = self.undo.remove(&number) else {
             return;
@@ -330,7 +331,7 @@ impl World {
         }
     }
 
-    /// Everything is healed.
+    /// Reverts all faults and restarts all stopped nodes.
     pub fn heal(&mut self) {
         let open: Vec<usize> = self.undo.keys().copied().collect();
         for number in open {
@@ -352,7 +353,7 @@ impl World {
         self.fact(&Fact::Healed { at: now });
     }
 
-    /// The newest leader that runs.
+    /// Returns the running leader with the highest term.
     fn newest_leader(&self) -> Option<u64> {
         let leading = self
             .nodes
@@ -362,8 +363,8 @@ impl World {
         newest.map(|node| node.id)
     }
 
-    /// Whoever has added or removed a node asks again until the members are what they are to be: a leader that was
-    /// cut off may have taken the change without a majority.
+    /// Retries membership changes until they take effect, as an operator would. An isolated leader
+    /// may have accepted a change without committing it.
     fn keep_members(&mut self) {
         let Some(leader) = self.newest_leader() else {
             return;
@@ -417,7 +418,7 @@ impl World {
         }
     }
 
-    /// An operator takes a node out of the cluster for good; a voter only if enough are left.
+    /// Removes a follower permanently if at least three nodes remain. Returns true on success.
     fn remove(&mut self, id: u64) -> bool {
         let present = self.nodes.values().filter(|node| !node.removed).count();
         let leader = self.newest_leader();
@@ -448,7 +449,7 @@ impl World {
         true
     }
 
-    /// A node with an empty disk joins.
+    /// Adds a node with an empty disk as a learner.
     fn join_new(&mut self) {
         let Some(leader) = self.newest_leader() else {
             return;
@@ -472,7 +473,7 @@ impl World {
         }
     }
 
-    /// Notes whether a majority of the voters could decide at present.
+    /// Records whether a quorum of voters is available and whether it has a leader.
     pub fn note_quorum(&mut self) {
         if !self.net.joins_nodes() {
             self.witness.cut(self.now);
@@ -518,7 +519,7 @@ impl World {
         self.fact(&Fact::Watched { leaderless });
     }
 
-    /// An administrator does something now and then.
+    /// Occasionally updates metadata or removes a participant, as a server API caller would.
     pub fn administrate(&mut self) {
         self.keep_members();
         if self.clients.is_empty() {
@@ -551,7 +552,8 @@ impl World {
                 metadata: format!("r{stamp}"),
             },
             50..56 if !self.healed => {
-                // Tokens carry true time in seconds; whoever revokes means those issued so far.
+                // Tokens carry the true time in whole seconds. Round up to revoke all tokens issued
+                // so far.
                 let before = UnixMillis((1_700_000_000 + stamp / 1_000_000 + 1) * 1000);
                 self.fact(&Fact::Removes { client: number });
                 Command::Leave {
@@ -567,14 +569,14 @@ impl World {
         self.propose(at, command, Waiter::Admin(stamp));
     }
 
-    /// What came of an administrator's change.
+    /// Counts an administrator's command if it succeeded.
     pub fn admin_decided(&mut self, _operation: u64, result: &Result<Reply, Failure>) {
         if result.is_ok() {
             self.witness.coverage.administered += 1;
         }
     }
 
-    /// The moment of a plan's time.
+    /// Converts a plan's milliseconds to virtual time.
     #[must_use]
     pub const fn at_ms(&self, at: u64) -> Time {
         Time(ms(at))

@@ -1,5 +1,5 @@
-//! What has to hold, one file each; the numbers are those of the list of invariants that the project
-//! promises (`docs/testing.md`).
+//! The invariants that every run must satisfy, one per file. Numbers such as I2 refer to the list
+//! in `docs/testing.md`.
 
 use crate::witness::{Fact, Scene};
 use crate::world::World;
@@ -27,27 +27,27 @@ pub mod state;
 pub mod time;
 pub mod verdict;
 
-/// Something that has to hold.
+/// A property that must hold during a run or at its end.
 pub trait Invariant {
-    /// Its name.
+    /// Returns the name shown in violations.
     fn name(&self) -> &'static str;
 
-    /// Takes a fact.
+    /// Checks one fact.
     ///
     /// # Errors
-    /// How it does not hold.
+    /// Returns a description of the violation.
     fn see(&mut self, scene: &Scene, fact: &Fact<'_>) -> Result<(), String>;
 
-    /// The run is over and everything has settled.
+    /// Checks the final state, after the cluster has settled.
     ///
     /// # Errors
-    /// How it does not hold.
+    /// Returns a description of the violation.
     fn end(&mut self, _world: &World) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// All of them.
+/// Returns a checker for every invariant.
 #[must_use]
 pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![

@@ -1,13 +1,13 @@
-//! Whole clusters of Flotilla's cores on a virtual clock: a seeded network, seeded clients as the SDKs behave,
-//! seeded faults, and every invariant checked at every step.
+//! A deterministic simulator of Flotilla clusters on a virtual clock. A seed determines the
+//! network, the clients and the faults. Invariants are checked at every step.
 //!
 //! ```text
-//! seed ─ Plan ─ World ─┬─ nodes: model, signal sessions, hub rooms, judge, guard, plans (the product's own)
+//! seed ─ Plan ─ World ─┬─ state machine, sessions, hub, failure detector, lease (production code)
 //!                      ├─ consensus, mesh transport, media engine (modelled)
 //!                      ├─ clients, network, disks, clocks (modelled)
 //!                      └─ facts ─ invariants ─ Outcome
 //! ```
-//! What is real and what is modelled, and why: `docs/adr/2026-11-28-cluster-simulator.md`.
+//! `docs/adr/2026-11-28-cluster-simulator.md` explains which parts are modelled, and why.
 
 pub mod bug;
 pub mod client;

@@ -1,6 +1,8 @@
-//! The mesh between nodes, claims of sessions, and where a node's messages go. Models
-//! `flotilla_node::mesh`'s link and service: numbered frames, kept until acknowledged, sent again on a new
-//! stream, for as long as both processes live.
+//! A model of `flotilla_node::mesh`, with session claims and the dispatch of a node's incoming
+//! messages.
+//!
+//! A link numbers its frames and buffers them until they are acknowledged. It retransmits them
+//! after a reconnect, as long as both processes live.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,21 +25,21 @@ use crate::time::{ms, secs};
 use crate::witness::Fact;
 use crate::world::World;
 
-/// Without an answer for so long a link is opened anew.
+/// Idle timeout after which a link reconnects.
 const SILENCE_MAX: u64 = secs(3);
-/// Pause between tries.
+/// Interval between connection attempts.
 const RETRY: u64 = ms(300);
-/// How long other nodes are waited for in a claim.
+/// Timeout for the replies to a claim.
 const CLAIM_MAX: u64 = ms(600);
-/// How long those are that are lost.
+/// Timeout for claim replies from nodes that are declared lost.
 const CLAIM_LOST_MAX: u64 = ms(20);
-/// How long a session may take to let go.
+/// Timeout for a session to stop after another node claims it.
 const LET_GO_MAX: u64 = ms(200);
-/// Lane of mesh streams; the stream's number is added.
+/// Base stream id of mesh links.
 const MESH: u64 = 1 << 40;
 
 impl World {
-    /// A message for a node.
+    /// Dispatches a message that arrives at a node.
     pub fn node_receives(&mut self, id: u64, from: End, message: Message) {
         if self.node(id).process.is_none() {
             self.answer_for_dead(id, from, &message);
@@ -89,7 +91,8 @@ impl World {
         }
     }
 
-    /// The system of a node's machine answers for a process that is gone.
+    /// Resets or refuses a connection to an exited process, as the kernel does if the machine has
+    /// power.
     fn answer_for_dead(&mut self, id: u64, from: End, message: &Message) {
         if !self.node(id).powered {
             return;
@@ -120,7 +123,7 @@ impl World {
         }
     }
 
-    /// Links and pulses go to the nodes of a state.
+    /// Updates a node's mesh links and ping targets to match the nodes in `state`.
     pub fn link_nodes(&mut self, id: u64, state: &State) {
         let others: BTreeSet<u64> = state
             .nodes
@@ -139,7 +142,7 @@ impl World {
         }
     }
 
-    /// What rooms want other nodes to have goes out; sessions may have something to do.
+    /// Sends the hub's outgoing mesh messages and schedules the node's sessions.
     pub fn rooms_changed(&mut self, id: u64) {
         let skips = self.bug == Some(Bug::MovesNotReplayed);
         for outgoing in self.process(id).rooms.take_outgoing() {
@@ -167,7 +170,8 @@ impl World {
         MESH + boot * 4096 + stream
     }
 
-    /// A reliable body for another node, or for one start of it; whether its link took it.
+    /// Sends a reliable frame to node `to`, optionally for one boot id only. Returns false if there
+    /// is no link.
     pub fn send_frame(&mut self, id: u64, to: u64, meant: Option<BootId>, body: Body) -> bool {
         let process = self.process(id);
         let boot = process.boot;
@@ -194,7 +198,7 @@ impl World {
         true
     }
 
-    /// The other process of a link is gone.
+    /// Marks the link to `other` as disconnected and schedules a reconnect.
     pub fn link_broke(&mut self, id: u64, other: u64) {
         let retry = self.now + ms(50);
         if let Some(link) = self.process(id).links.get_mut(&other) {
@@ -203,7 +207,7 @@ impl World {
         }
     }
 
-    /// Links are opened, and opened anew.
+    /// Reconnects broken or timed-out links and sends heartbeats on the others.
     pub fn links_tick(&mut self, id: u64) {
         let now = self.now;
         let process = self.process(id);
@@ -275,7 +279,7 @@ impl World {
                     return;
                 }
                 if let Some(known) = link.boot.filter(|known| *known != boot) {
-                    // What was for participants of a process that is gone is gone with it.
+                    // The peer restarted, so drop the frames addressed to its previous process.
                     link.kept.retain(|(_, meant, _)| *meant != Some(known));
                 }
                 link.boot = Some(boot);
@@ -374,7 +378,7 @@ impl World {
         self.rooms_changed(id);
     }
 
-    /// A session asks everybody for what they hold of it.
+    /// Sends a session's claim to all connected nodes, which reply with their state of the session.
     pub fn claim(
         &mut self,
         id: u64,
@@ -442,7 +446,7 @@ impl World {
         self.answer_claims(id);
     }
 
-    /// Claims of others are answered as soon as their sessions are gone.
+    /// Replies to each incoming claim whose local session has stopped or timed out.
     pub fn answer_claims(&mut self, id: u64) {
         let (now, instant) = (self.now, self.instant());
         let process = self.process(id);
@@ -474,7 +478,7 @@ impl World {
         }
     }
 
-    /// Claims end when everybody has answered, or in time.
+    /// Completes the claims that have all replies or have timed out.
     pub fn claims_tick(&mut self, id: u64) {
         self.answer_claims(id);
         let now = self.now;
@@ -542,7 +546,7 @@ impl World {
     }
 }
 
-/// An answer to a claim, and whose it is.
+/// A claim reply with the id of its sender.
 #[derive(Clone, Debug)]
 pub struct HeldReply {
     by: u64,

@@ -1,4 +1,4 @@
-//! `sim`: runs seeds and says what they gave; replays a seed or a plan; shortens what fails.
+//! The `sim` binary: runs seeds or replays a plan, reports coverage, and shrinks failing plans.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -10,46 +10,46 @@ use sim::planted::{catch, hunt, plan_of};
 use sim::regions::{self, RegionBug};
 use sim::run::{Record, run, run_seeds, run_telling, shrink};
 
-/// Runs of simulated clusters.
+/// Runs simulated clusters and checks their invariants.
 #[derive(Parser)]
 struct Options {
-    /// How many seeds.
+    /// Number of seeds to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
-    /// The first one.
+    /// First seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
     /// Runs clusters of several regions, and then their planted bugs.
     #[arg(long)]
     regions: bool,
-    /// Threads.
+    /// Number of worker threads.
     #[arg(long, default_value_t = 2)]
     threads: u64,
-    /// Simulated cluster-hours after which no more seeds are begun, in steps of a thousand seeds.
+    /// Runs batches of a thousand seeds until this many cluster-hours are simulated.
     #[arg(long)]
     hours: Option<f64>,
     /// Runs one plan instead of seeds.
     #[arg(long)]
     plan: Option<PathBuf>,
-    /// Runs the plan under so many seeds, until one breaks an invariant; with a planted bug, one that does not
-    /// without it.
+    /// Runs the plan with up to this many seeds, until one violates an invariant. With a planted
+    /// bug, that seed must pass without the bug.
     #[arg(long, default_value_t = 0)]
     vary: u64,
-    /// Tells what happens, line by line, on standard error.
+    /// Prints a trace of the run to standard error.
     #[arg(long)]
     tell: bool,
     /// Runs the planted bugs' plans of this folder and prints a table.
     #[arg(long)]
     bugs: Option<PathBuf>,
-    /// Looks for plans that catch planted bugs and writes those into the folder that are missing there.
+    /// Searches for plans that detect the planted bugs, and writes the missing ones to this folder.
     #[arg(long)]
     hunt: Option<PathBuf>,
-    /// Runs of a failing plan to shorten it; 0: it is printed as it is.
+    /// Maximum number of runs for shrinking a failing plan. 0 disables shrinking.
     #[arg(long, default_value_t = 150)]
     shrink: u32,
 }
 
-#[expect(clippy::print_stdout, reason = "a program for people")]
+#[expect(clippy::print_stdout, reason = "command-line output")]
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     if options.regions {
@@ -93,7 +93,7 @@ fn main() -> anyhow::Result<()> {
         }
     }
     println!(
-        "{:.0} s; met: {:#?}",
+        "{:.0} s; coverage: {:#?}",
         began.elapsed().as_secs_f64(),
         record.coverage
     );
@@ -101,9 +101,9 @@ fn main() -> anyhow::Result<()> {
         println!("\nseed {}: {violation}", plan.seed);
         if options.shrink > 0 {
             let (plan, violation) = shrink(plan, violation, options.shrink);
-            println!("shortened: {violation}\n{plan}");
+            println!("shrunk: {violation}\n{plan}");
         }
-        println!("again: sim --from {} --seeds 1", plan.seed);
+        println!("reproduce: sim --from {} --seeds 1", plan.seed);
     }
     anyhow::ensure!(
         record.failed.is_empty(),
@@ -113,7 +113,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "a program for people")]
+#[expect(clippy::print_stdout, reason = "command-line output")]
 fn vary_plan(plan: &Plan, from: u64, seeds: u64, tries: u32) -> anyhow::Result<()> {
     for seed in from..from + seeds {
         let plan = Plan {
@@ -147,7 +147,7 @@ fn vary_plan(plan: &Plan, from: u64, seeds: u64, tries: u32) -> anyhow::Result<(
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "a program for people")]
+#[expect(clippy::print_stdout, reason = "command-line output")]
 fn print_bugs(folder: &Path) -> anyhow::Result<()> {
     println!("| planted bug | caught by | after simulated | seeds | runs for |");
     println!("|---|---|---|---|---|");
@@ -179,7 +179,7 @@ fn print_bugs(folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "a program for people")]
+#[expect(clippy::print_stdout, reason = "command-line output")]
 fn hunt_bugs(folder: &Path, from: u64, seeds: u64) -> anyhow::Result<()> {
     for bug in Bug::ALL {
         if plan_of(folder, *bug).is_ok() && catch(folder, *bug).is_ok() {
@@ -200,12 +200,12 @@ fn hunt_bugs(folder: &Path, from: u64, seeds: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "a program for people")]
+#[expect(clippy::print_stdout, reason = "command-line output")]
 fn run_regions(options: &Options) -> anyhow::Result<()> {
     let seeds = options.from..options.from + options.seeds;
     let (coverage, failed) = regions::run_seeds(seeds.clone(), usize::try_from(options.threads)?);
     println!(
-        "seeds {seeds:?}: {} violations; met: {coverage:?}",
+        "seeds {seeds:?}: {} violations; coverage: {coverage:?}",
         failed.len()
     );
     for (seed, violation) in &failed {
@@ -213,7 +213,7 @@ fn run_regions(options: &Options) -> anyhow::Result<()> {
     }
     anyhow::ensure!(
         failed.is_empty(),
-        "again: sim --regions --seeds 1 --from SEED"
+        "reproduce: sim --regions --seeds 1 --from SEED"
     );
     println!("\n| planted bug | first seed | invariant |\n|---|---|---|");
     for bug in RegionBug::ALL {

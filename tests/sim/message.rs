@@ -1,4 +1,4 @@
-//! What travels between nodes and clients.
+//! The messages that simulated nodes and clients exchange.
 
 use std::time::Duration;
 
@@ -11,218 +11,218 @@ use flotilla_signal::proto::{SignalRequest, SignalResponse};
 use crate::raft::RaftMessage;
 use crate::time::Time;
 
-/// Something on its way.
+/// A message on the simulated network.
 #[derive(Clone, Debug)]
 pub enum Message {
-    /// Between replicas.
+    /// A message between Raft replicas.
     Raft(RaftMessage),
-    /// A sign of life; the stream was opened to this start of the other process.
+    /// A liveness ping.
     Ping {
-        /// Sender's start.
+        /// Boot id of the sender.
         boot: BootId,
-        /// Receiver's.
+        /// Boot id of the process that the ping stream was opened to.
         to: BootId,
-        /// When it was sent.
+        /// Send time.
         sent: Time,
-        /// The sender asks for a promise.
+        /// Whether the sender is idle and asks to pause its pings.
         is_idle: bool,
     },
-    /// Its answer.
+    /// The response to a ping.
     Pong {
-        /// Sender's start.
+        /// Boot id of the sender.
         boot: BootId,
         /// When the ping was sent.
         sent: Time,
-        /// What is wrong with the sender.
+        /// Whether the sender is unhealthy.
         ailing: bool,
-        /// The length of a promise.
+        /// Time for which the receiver may pause its pings without being suspected.
         rest: Option<Duration>,
     },
-    /// Does anybody listen?
+    /// A connect probe, which tests whether a process listens on the node's port.
     Knock,
-    /// Yes: this start.
+    /// The process with this boot id accepted a connect probe.
     Answer(BootId),
-    /// The machine says that nobody does, or that the process of an open stream is gone.
+    /// A TCP reset from the kernel of a node whose process has exited.
     Refused {
-        /// A pulse stream broke, rather than a knock being refused.
+        /// True if an open stream was reset, false if a connect probe was refused.
         broke: bool,
     },
-    /// What do you find?
+    /// An indirect ping (SWIM): asks the receiver whether it can reach a node.
     Inquire {
-        /// Number.
+        /// Request id.
         id: u64,
-        /// About whom.
+        /// The suspected node.
         node: u64,
-        /// Which start.
+        /// Boot id of the suspected process.
         boot: BootId,
-        /// Silence that counts.
+        /// Silence after which the suspect counts as unreachable.
         bound: Duration,
-        /// How long the answer may take.
+        /// Timeout for the response.
         within: Duration,
     },
-    /// This.
+    /// The response to an indirect ping.
     Found {
-        /// Number.
+        /// Request id.
         id: u64,
-        /// Finding.
+        /// The suspect's status as seen by the sender.
         finding: flotilla_control::liveness::table::Finding,
     },
-    /// A mesh link is to be opened.
+    /// Opens a mesh link.
     Hello {
-        /// Sender's start.
+        /// Boot id of the sender.
         boot: BootId,
-        /// Number of the stream.
+        /// Stream id, which increases with each reconnect of the link.
         stream: u64,
     },
-    /// It is open.
+    /// Accepts a mesh link.
     Welcome {
-        /// Sender's start.
+        /// Boot id of the sender.
         boot: BootId,
-        /// Number of the stream.
+        /// Stream id, which increases with each reconnect of the link.
         stream: u64,
-        /// Taken so far.
+        /// Highest sequence number received.
         sequence: u64,
     },
-    /// A body on a link.
+    /// A reliable frame on a mesh link.
     Frame {
-        /// Sender's start.
+        /// Boot id of the sender.
         boot: BootId,
-        /// Number of the stream.
+        /// Stream id, which increases with each reconnect of the link.
         stream: u64,
-        /// Its number.
+        /// Sequence number of the frame.
         sequence: u64,
-        /// What.
+        /// Payload.
         body: Box<Body>,
     },
     /// A link's heartbeat.
     Beat {
-        /// Sender's start.
+        /// Boot id of the sender.
         boot: BootId,
-        /// Number of the stream.
+        /// Stream id, which increases with each reconnect of the link.
         stream: u64,
-        /// When it was sent.
+        /// Send time.
         sent: Time,
     },
-    /// Its answer.
+    /// The response to a heartbeat.
     Echo {
-        /// Sender's start.
+        /// Boot id of the sender.
         boot: BootId,
-        /// Number of the stream.
+        /// Stream id, which increases with each reconnect of the link.
         stream: u64,
         /// When the heartbeat was sent.
         sent: Time,
     },
-    /// Taken so far.
+    /// A cumulative acknowledgement of mesh frames.
     Acknowledge {
-        /// Number of the stream.
+        /// Stream id, which increases with each reconnect of the link.
         stream: u64,
-        /// Up to here.
+        /// Highest sequence number received.
         sequence: u64,
     },
-    /// A node serves a participant now.
+    /// The new home claims a participant's session.
     Claim {
-        /// Number.
+        /// Request id.
         id: u64,
-        /// What is asked.
+        /// The claimed session and its new epoch.
         request: proto::ClaimRequest,
     },
-    /// What the other one held.
+    /// The response to a claim.
     Held {
-        /// Number.
+        /// Request id.
         id: u64,
-        /// The answer.
+        /// The sender's stored state of the session.
         reply: Box<crate::links::HeldReply>,
     },
     /// A relayed packet.
     Relay {
-        /// Track.
+        /// The track that the packet belongs to.
         track: TrackSid,
         /// Publisher's epoch at the sender.
         epoch: Epoch,
-        /// Its number.
+        /// Sequence number of the packet.
         number: u64,
-        /// Sender's start.
+        /// Boot id of the sender.
         boot: BootId,
     },
     /// A client opens a signal connection.
     Open {
-        /// Number of the connection.
+        /// Signal connection id.
         connection: u64,
-        /// Its request.
+        /// Token claims and join parameters.
         connect: Box<Connect>,
     },
-    /// It is open, for this session.
+    /// The node accepted a signal connection.
     Opened {
-        /// Number of the connection.
+        /// Signal connection id.
         connection: u64,
     },
-    /// It is refused with this status; 0: nobody listens.
+    /// The node refused a signal connection.
     Denied {
-        /// Number of the connection.
+        /// Signal connection id.
         connection: u64,
-        /// HTTP status.
+        /// HTTP status, or 0 if the TCP connection was refused.
         status: u16,
     },
-    /// From the client.
+    /// A signal request from the client.
     Request {
-        /// Number of the connection.
+        /// Signal connection id.
         connection: u64,
-        /// What.
+        /// The decoded request.
         request: Box<SignalRequest>,
     },
-    /// To the client.
+    /// A signal response to the client.
     Response {
-        /// Number of the connection.
+        /// Signal connection id.
         connection: u64,
-        /// What.
+        /// The decoded response.
         response: Box<SignalResponse>,
     },
-    /// A connection ends.
+    /// Either side closes a signal connection.
     Close {
-        /// Number of the connection.
+        /// Signal connection id.
         connection: u64,
     },
-    /// A node's engine tries to reach the client, for this session.
+    /// An ICE connectivity check from the node to the client.
     Check {
-        /// Session's place in the node.
+        /// The media connection to establish.
         association: Association,
     },
-    /// The client answers: media is up.
+    /// The client's response to a connectivity check.
     Checked {
-        /// As asked.
+        /// The media connection named in the check.
         association: Association,
     },
     /// Reliable data, from or to the client.
     Data {
-        /// On which association.
+        /// The media connection that carries the message.
         association: Association,
         /// A `DataPacket`.
         payload: Bytes,
     },
     /// A media packet of the client.
     Packet {
-        /// On which association.
+        /// The media connection that carries the packet.
         association: Association,
-        /// Track.
+        /// The track that the packet belongs to.
         track: TrackSid,
-        /// Its number.
+        /// Sequence number of the packet.
         number: u64,
     },
 }
 
-/// A client's media connection with one session of one start of a node.
+/// Identifies a client's media connection to one session in one process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Association {
-    /// Node.
+    /// Node id.
     pub node: u64,
-    /// Its start.
+    /// Boot id of the node's process.
     pub boot: BootId,
-    /// Session.
+    /// Key of the session within the process.
     pub key: u64,
 }
 
 impl Association {
-    /// The lane of its messages, either way.
+    /// Returns the stream id of the reliable data channel, for both directions.
     #[must_use]
     pub const fn lane(&self) -> u64 {
         4 + self.boot.0 * 1000 + self.key

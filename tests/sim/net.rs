@@ -1,8 +1,8 @@
-//! The network: delays, losses and cuts between nodes and clients.
+//! The simulated network between nodes and clients: delay, loss and cut links.
 //!
-//! Datagrams may be lost, doubled and overtake each other. Streams are ordered; what a cut or a loss
-//! holds up comes later, in order, as TCP and SCTP do it. Cuts are directed, but what is carried by TCP or SCTP goes
-//! on without answers only for as long as a window lasts.
+//! Datagrams may be lost, duplicated or reordered. Streams are reliable and ordered like TCP and
+//! SCTP, so a cut or loss only delays them. Cuts are directed, but a stream also stalls soon after
+//! its reverse direction is cut.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,7 +10,7 @@ use crate::message::Message;
 use crate::rng::Rng;
 use crate::time::{Time, ms};
 
-/// One end of a way.
+/// A network endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum End {
     /// A node.
@@ -19,29 +19,30 @@ pub enum End {
     Client(usize),
 }
 
-/// An ordered way between two ends.
+/// Identifies an ordered stream by sender, receiver and stream id.
 pub type Lane = (End, End, u64);
 
-/// What the network does to what is sent.
+/// Delay, loss and duplication, applied to all links.
 #[derive(Clone, Debug)]
 pub struct Weather {
-    /// Least and most time on the way, microseconds.
+    /// Minimum and maximum one-way delay, in microseconds.
     pub delay: (u64, u64),
-    /// Lost, of a thousand.
+    /// Loss rate, per mille.
     pub loss: u64,
-    /// Doubled, of a thousand.
+    /// Duplication rate, per mille.
     pub double: u64,
-    /// Datagrams that wander about for up to [`LATE_MAX`] before they arrive, of a thousand.
+    /// Share of datagrams that get an extra delay of up to three seconds, per mille.
     pub late: u64,
 }
 
-/// Longest time that a datagram wanders about.
+/// Maximum extra delay of a late datagram.
 const LATE_MAX: u64 = ms(3_000);
-/// How long TCP sends on while the way back is cut: the first window is ten segments, the first timeout 200 ms
-/// (RFC 6928, RFC 6298); small messages leave as a segment each.
+/// Time for which TCP keeps sending while the reverse direction is cut. The initial window is ten
+/// segments and the first timeout 200 ms (RFC 6928, RFC 6298). Each small message takes one
+/// segment.
 const WINDOW: u64 = ms(500);
 
-/// As it is without faults.
+/// Network conditions without faults.
 pub const CLEAR: Weather = Weather {
     delay: (300, 4_000),
     loss: 1,
@@ -51,13 +52,13 @@ pub const CLEAR: Weather = Weather {
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// When the last one arrives.
+    /// Arrival time of the last message sent.
     last: Time,
     held: VecDeque<Message>,
     flush_due: bool,
 }
 
-/// Cuts of a way.
+/// The overlapping cuts of one directed link.
 #[derive(Clone, Copy, Debug)]
 struct Cut {
     count: u32,
@@ -67,15 +68,15 @@ struct Cut {
 /// The network.
 #[derive(Debug)]
 pub struct Net {
-    /// At present.
+    /// Current network conditions.
     pub weather: Weather,
     cut: BTreeMap<(End, End), Cut>,
     streams: BTreeMap<Lane, Stream>,
-    /// Those that were closed with something held: nothing comes out of them any more.
+    /// Streams that were closed with undelivered messages. They deliver nothing more.
     broken: BTreeSet<Lane>,
-    /// When each last lost its power.
+    /// Time of each endpoint's last power loss.
     dark: BTreeMap<End, Time>,
-    /// When the last thing arrives that is carried by other nodes.
+    /// Arrival time of the last detoured message for each sender and receiver.
     carried: BTreeMap<(End, End), Time>,
 }
 
@@ -93,7 +94,7 @@ impl Default for Net {
 }
 
 impl Net {
-    /// Cuts a way; cuts of several faults add up.
+    /// Cuts a directed link. Overlapping cuts are counted.
     pub fn cut(&mut self, now: Time, from: End, to: End) {
         let fresh = Cut {
             count: 0,
@@ -102,7 +103,7 @@ impl Net {
         self.cut.entry((from, to)).or_insert(fresh).count += 1;
     }
 
-    /// Takes one cut back.
+    /// Reverts one cut of a directed link.
     pub fn mend(&mut self, from: End, to: End) {
         if let Some(cut) = self.cut.get_mut(&(from, to)) {
             cut.count -= 1;
@@ -112,38 +113,39 @@ impl Net {
         }
     }
 
-    /// Takes every cut back.
+    /// Restores all links.
     pub fn mend_all(&mut self) {
         self.cut.clear();
     }
 
-    /// Whether nothing passes.
+    /// Returns true if the directed link is cut.
     #[must_use]
     pub fn is_cut(&self, from: End, to: End) -> bool {
         !self.cut.is_empty() && self.cut.contains_key(&(from, to))
     }
 
-    /// Whether nothing passes of what has to be acknowledged.
+    /// Returns true if a cut in either direction blocks reliable streams on this link.
     #[must_use]
     pub fn is_stalled(&self, now: Time, from: End, to: End) -> bool {
         let unanswered = |cut: &Cut| now - cut.since >= WINDOW;
         self.is_cut(from, to) || self.cut.get(&(to, from)).is_some_and(unanswered)
     }
 
-    /// Whether nothing is cut.
+    /// Returns true if no link is cut.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.cut.is_empty()
     }
 
-    /// Whether no way between two nodes is cut.
+    /// Returns true if no link between two nodes is cut.
     #[must_use]
     pub fn joins_nodes(&self) -> bool {
         let between = |(from, to): &(End, End)| matches!((from, to), (End::Node(_), End::Node(_)));
         !self.cut.keys().any(between)
     }
 
-    /// When datagrams sent now arrive; none if they are lost.
+    /// Returns the arrival times of a datagram sent now: none if it is lost, two if it is
+    /// duplicated.
     pub fn datagram(&mut self, now: Time, rng: &mut Rng, from: End, to: End) -> Vec<Time> {
         if self.is_cut(from, to) || rng.per_mille(self.weather.loss) {
             return Vec::new();
@@ -160,8 +162,8 @@ impl Net {
             .collect()
     }
 
-    /// When a message on a stream arrives, after all those before it; if the way is cut by then, [`Self::hold`]
-    /// keeps it.
+    /// Returns the in-order arrival time of a stream message. [`Self::hold`] queues the message if
+    /// the link is cut by then.
     pub fn stream(&mut self, now: Time, rng: &mut Rng, lane: Lane) -> Time {
         let (low, high) = self.weather.delay;
         let mut due = now + rng.range(low, high);
@@ -173,7 +175,7 @@ impl Net {
         *last
     }
 
-    /// When something arrives that another node carries: twice as long, and in order.
+    /// Returns the in-order arrival time of a detoured message, which takes two hops.
     pub fn carried(&mut self, now: Time, rng: &mut Rng, from: End, to: End) -> Time {
         let (low, high) = self.weather.delay;
         let mut due = now + rng.range(low, high) + rng.range(low, high);
@@ -185,7 +187,8 @@ impl Net {
         *last
     }
 
-    /// A message arrives at a way that has been cut meanwhile, or behind held ones: it waits, too.
+    /// Queues an arriving message if its stream is stalled or has a backlog. Returns the message if
+    /// it can be delivered now.
     pub fn hold(&mut self, now: Time, lane: Lane, message: Message) -> Option<Message> {
         if self.broken.contains(&lane) {
             return None;
@@ -200,7 +203,7 @@ impl Net {
         }
     }
 
-    /// One end has no power any more, and does not send again what was lost or held up.
+    /// Records an endpoint's power loss and drops the messages that it would have retransmitted.
     pub fn darken(&mut self, now: Time, end: End) {
         self.dark.insert(end, now);
         for ((from, ..), stream) in &mut self.streams {
@@ -210,15 +213,16 @@ impl Net {
         }
     }
 
-    /// Whether something on a stream that arrives now would have had to be sent again by somebody who had no power
-    /// by then.
+    /// Returns true if a stream message arriving now would have needed a retransmission after its
+    /// sender lost power.
     #[must_use]
     pub fn is_lost(&self, now: Time, from: End, sent: Time) -> bool {
         let gone = self.dark.get(&from);
         gone.is_some_and(|gone| sent <= *gone && *gone + self.weather.delay.1 < now)
     }
 
-    /// Streams whose way is free again and that hold something; each is to be flushed once.
+    /// Returns the streams that have a backlog and are no longer stalled. The caller must flush
+    /// each once.
     pub fn freed(&mut self, now: Time) -> Vec<Lane> {
         let waits = |(lane, stream): (&Lane, &Stream)| {
             let is_due = !stream.held.is_empty() && !stream.flush_due;
@@ -233,7 +237,7 @@ impl Net {
         freed
     }
 
-    /// What a stream held, in order; empty if the way is cut again.
+    /// Takes a stream's backlog, in order. Returns nothing if the stream has stalled again.
     pub fn flush(&mut self, now: Time, lane: Lane) -> Vec<Message> {
         let is_stalled = self.is_stalled(now, lane.0, lane.1);
         let Some(stream) = self.streams.get_mut(&lane) else {
@@ -246,8 +250,8 @@ impl Net {
         stream.held.drain(..).collect()
     }
 
-    /// Both ends have done with a stream. What is on its way still arrives, unless it would come without what was held
-    /// before it.
+    /// Closes a stream. Messages in flight still arrive, unless the dropped backlog would leave a
+    /// gap before them.
     pub fn close(&mut self, lane: Lane) {
         let closed = self.streams.remove(&lane);
         if closed.is_some_and(|stream| !stream.held.is_empty()) {

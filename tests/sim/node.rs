@@ -1,4 +1,4 @@
-//! A node: what its disk keeps, and its process with the product's own parts in it.
+//! A simulated node: its persistent state, and its process with the production components.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -36,317 +36,319 @@ use crate::ways::Seeking;
 use crate::witness::Fact;
 use crate::world::{What, World};
 
-/// Silence that makes a node unreachable; the product's default.
+/// Failure detection timeout, equal to the production default.
 pub const BOUND: Duration = Duration::from_millis(500);
-/// How long a node may be unwell, or out of the leader's reach alone; the product's default.
+/// Time after which a node is lost if it is unhealthy or only the leader cannot reach it. Equal to
+/// the production default.
 pub const LOST_AFTER: Duration = Duration::from_secs(10);
-/// How often a node's timers are looked at.
+/// Interval between a node's ticks.
 pub const TICK: u64 = ms(25);
-/// Least and most time that a disk takes which is well.
+/// Minimum and maximum sync latency of a healthy disk, in microseconds.
 pub const DISK: (u64, u64) = (200, 2_500);
-/// Least and most time after which a follower passes a change on.
+/// Minimum and maximum delay of the change feed without faults, in microseconds.
 pub const FEED: (u64, u64) = (20, 800);
 
 /// A node, running or not.
 pub struct Node {
-    /// Its id.
+    /// Node id.
     pub id: u64,
-    /// Log and state.
+    /// Raft log and state machine.
     pub replica: Replica,
-    /// Its process.
+    /// The process, or `None` while the node is down.
     pub process: Option<Process>,
-    /// While the process is stopped: what has to wait.
+    /// Events deferred while the process is paused. `None` if it is not paused.
     pub stalled: Option<Vec<What>>,
-    /// Its machine has power: a dead process is answered for by the system.
+    /// Whether the machine has power, so that its kernel resets connections to an exited process.
     pub powered: bool,
-    /// Its wall clock.
+    /// The machine's wall clock.
     pub wall: WallClock,
-    /// Least and most time that its disk takes.
+    /// Minimum and maximum disk sync latency, in microseconds.
     pub disk: (u64, u64),
-    /// Least and most time that its follower takes.
+    /// Minimum and maximum delay of the change feed, in microseconds.
     pub feed: (u64, u64),
-    /// Not a member any more.
+    /// Whether the node was removed from the cluster.
     pub removed: bool,
-    /// Its process is to be started again by the plan.
+    /// Whether the plan will restart the process.
     pub due_back: bool,
 }
 
-/// Who waits for a proposal.
+/// The operation that waits for a proposal's result.
 #[derive(Clone, Debug)]
 pub enum Waiter {
-    /// A session.
+    /// A command of the session with this key.
     Session(u64),
-    /// The node's start.
+    /// The node's registration at startup.
     Register,
-    /// The way back to a lease.
+    /// The node's repeated registration during lease recovery.
     Return,
-    /// That nothing is on its way into the log before it.
+    /// The barrier write during lease recovery.
     Barrier,
-    /// A verdict about this node.
+    /// The declaration that this node is lost.
     Verdict(NodeId),
-    /// An orphan's leaving.
+    /// The removal of a participant that has no session.
     Orphan,
-    /// Moves of a drain.
+    /// The move of participants off a draining node.
     Moves,
-    /// The leader's deadlines.
+    /// The leader's `Expire` command.
     Expire,
-    /// An administrator, by number of the operation.
+    /// An administrator's command, with its operation id.
     Admin(u64),
 }
 
-/// A proposal under way.
+/// A proposal in flight.
 #[derive(Debug)]
 pub struct Pending {
-    /// The change.
+    /// The proposed command.
     pub command: Command,
-    /// The session that asks for it.
+    /// The session that proposed the command, if any.
     pub origin: Option<Origin>,
-    /// Who waits.
+    /// Receiver of the result.
     pub waiter: Waiter,
-    /// Until when.
+    /// Time at which the request times out.
     pub deadline: Time,
-    /// Handed to a leader.
+    /// Time of the last transmission to the current leader.
     pub sent: Option<Time>,
-    /// Only this node as the leader of this term may write it.
+    /// If set, the proposal is valid only while this node leads this term.
     pub only_in: Option<u64>,
 }
 
-/// Who waits for a read.
+/// The operation that waits for a linearizable read.
 #[derive(Debug)]
 pub enum Reader {
-    /// The way back to a lease.
+    /// Lease recovery.
     Return,
-    /// Orphans whose time is over.
+    /// The removal of orphans whose resume timeout has expired.
     Orphans(Vec<flotilla_control::orphans::Orphan>),
-    /// A client that wants a session back.
+    /// A resume for a participant that is not in the local state.
     Resume {
-        /// Which client.
+        /// Index of the client.
         client: usize,
-        /// Its connection.
+        /// Signal connection id.
         connection: u64,
-        /// Its request.
+        /// Token claims and join parameters.
         connect: Box<Connect>,
     },
 }
 
-/// A read under way.
+/// A linearizable read in flight.
 #[derive(Debug)]
 pub struct Read {
-    /// Who waits.
+    /// Receiver of the result.
     pub reader: Reader,
-    /// Until when.
+    /// Time at which the request times out.
     pub deadline: Time,
-    /// What must be applied here.
+    /// The read index, once the leader has returned it.
     pub index: Option<u64>,
-    /// Asked of a leader at.
+    /// Time of the last ReadIndex request.
     pub sent: Option<Time>,
-    /// Everything acknowledged before it began.
+    /// Highest log index that was acknowledged before the read began.
     pub floor: u64,
 }
 
-/// The way back to a lease.
+/// The progress of lease recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Return {
-    /// Not on it.
+    /// No recovery is running.
     No,
-    /// The log is read, or the record written.
+    /// A read or write of the log is in flight.
     UnderWay,
-    /// Sessions that belong elsewhere are waited for since.
+    /// Waiting since this time for the sessions of moved participants to stop.
     Strays(Time),
-    /// It led nowhere; until then.
+    /// The last attempt failed. The next one starts at this time.
     Pause(Time),
 }
 
-/// A case that others were asked about.
+/// An indirect probe of a suspected node that waits for responses.
 #[derive(Debug)]
 pub struct Asked {
-    /// The case.
+    /// The suspect and the responses so far.
     pub case: Case,
-    /// Who has not answered.
+    /// Nodes that have not responded.
     pub open: BTreeSet<u64>,
-    /// Until when.
+    /// Time at which the request times out.
     pub deadline: Time,
 }
 
-/// A question of another node.
+/// An indirect ping from another node that waits for this node's response.
 #[derive(Debug)]
 pub struct Answering {
-    /// Who asked.
+    /// The requesting node.
     pub from: u64,
-    /// Its number.
+    /// Request id.
     pub id: u64,
-    /// The question.
+    /// The suspect and the timeouts.
     pub question: Question,
 }
 
-/// A session that is claimed.
+/// An outgoing claim that waits for replies.
 #[derive(Debug)]
 pub struct Claiming {
-    /// Which session.
+    /// Key of the claiming session.
     pub key: u64,
-    /// Who has not answered.
+    /// Nodes that have not replied.
     pub open: BTreeSet<u64>,
-    /// The answers.
+    /// Replies received so far.
     pub replies: Vec<proto::ClaimReply>,
     /// The session's new epoch.
     pub epoch: Epoch,
     /// The epoch that the move replaced.
     pub replaced: Option<Epoch>,
-    /// Since when.
+    /// Send time of the claim.
     pub asked: Time,
 }
 
-/// A session that is to go for another node's claim.
+/// An incoming claim that waits for the local session to stop.
 #[derive(Debug)]
 pub struct LettingGo {
-    /// Who claims.
+    /// The claiming node.
     pub from: u64,
-    /// Number of its claim.
+    /// Request id of the claim.
     pub id: u64,
-    /// Room.
+    /// Room of the claimed participant.
     pub room: RoomName,
-    /// Session.
+    /// Sid of the claimed participant.
     pub sid: ParticipantSid,
-    /// It is gone; absent: it was not here.
+    /// Completes when the session has stopped. `None` if this node had no session.
     pub gone: Option<oneshot::Receiver<()>>,
-    /// Until when.
+    /// Time at which the request times out.
     pub deadline: Time,
 }
 
 /// The sending end of a mesh link.
 #[derive(Debug, Default)]
 pub struct Link {
-    /// Other end's start.
+    /// Boot id of the receiver.
     pub boot: Option<BootId>,
-    /// Number of the stream.
+    /// Stream id, which increases with each reconnect of the link.
     pub stream: u64,
-    /// It is open.
+    /// Whether the handshake has completed.
     pub connected: bool,
-    /// Last answer.
+    /// Arrival time of the last response.
     pub heard: Time,
-    /// When to try next.
+    /// Time of the next connection attempt.
     pub retry: Time,
-    /// Not acknowledged, in order.
+    /// Unacknowledged frames in order: sequence number, target boot id and payload.
     pub kept: VecDeque<(u64, Option<BootId>, Body)>,
-    /// Number of the last one.
+    /// Sequence number of the last frame queued.
     pub sequence: u64,
 }
 
-/// The receiving end.
+/// The receiving end of a mesh link.
 #[derive(Debug, Default)]
 pub struct Sender {
-    /// Other end's start.
+    /// Boot id of the sender.
     pub boot: BootId,
-    /// Taken so far.
+    /// Highest sequence number received.
     pub sequence: u64,
-    /// Newest stream.
+    /// Id of the newest stream.
     pub stream: u64,
-    /// Something on it is lost: nothing more comes on it.
+    /// Whether the stream lost a frame, after which it delivers no more.
     pub broken: bool,
 }
 
-/// The pulse to one node.
+/// The state of the ping stream to one node.
 #[derive(Debug)]
 pub enum Pulse {
-    /// Open, to this start; next ping.
+    /// Connected. Holds the peer's boot id and the time of the next ping.
     Open(BootId, Time),
-    /// Knocking: pause, next knock, when the present one was sent.
+    /// Disconnected. Holds the backoff, the time of the next connect probe and the send time of the
+    /// probe in flight.
     Knocking(u64, Time, Option<Time>),
 }
 
 /// A running process.
 pub struct Process {
-    /// Its start.
+    /// Boot id.
     pub boot: BootId,
-    /// Since when.
+    /// Start time.
     pub started: Time,
-    /// Its record.
+    /// The node record that the process registers.
     pub record: Record,
-    /// It is registered.
+    /// Whether the node record is committed.
     pub registered: bool,
-    /// It takes participants.
+    /// Whether the node accepts joins.
     pub open: bool,
-    /// Settings of sessions.
+    /// Session configuration.
     pub config: Arc<SessionConfig>,
-    /// Rooms as this node serves them.
+    /// The hub's room state.
     pub rooms: Rooms,
-    /// What is held of sessions.
+    /// Stored session checkpoints.
     pub checkpoints: Store,
-    /// Sessions.
+    /// Session tasks by key.
     pub sessions: BTreeMap<u64, Task>,
     /// Next session's key.
     pub next_key: u64,
-    /// A run of the sessions is due.
+    /// Whether a run of the sessions is scheduled.
     pub sessions_due: bool,
-    /// Changes that the feed has not passed on.
+    /// Applied changes that are not dispatched yet.
     pub feed: VecDeque<Arc<Change>>,
-    /// The feed is to begin anew.
+    /// Whether the change feed must restart from the full state.
     pub feed_restart: bool,
-    /// A step of the feed is due.
+    /// Whether a step of the change feed is scheduled.
     pub feed_due: bool,
-    /// Last revision passed on.
+    /// Last revision that the change feed dispatched.
     pub fed: u64,
-    /// State as of then.
+    /// The state at the last dispatched revision.
     pub fed_state: Arc<State>,
-    /// Intent and engine.
+    /// Derives engine commands from the replicated state.
     pub reconciler: Reconciler,
-    /// Media.
+    /// The modelled media engine.
     pub engine: Engine,
-    /// Right to send.
+    /// The lease that allows the node to send.
     pub lease: Lease,
-    /// Keeper of it.
+    /// Renews the lease.
     pub guard: Guard,
-    /// It holds.
+    /// Whether sessions were last notified that the lease is valid.
     pub holds: bool,
-    /// Way back.
+    /// Progress of lease recovery.
     pub returning: Return,
-    /// Verdicts.
+    /// The failure detector.
     pub judge: Judge,
-    /// Signs of life.
+    /// Liveness of the other nodes.
     pub book: SignBook,
-    /// Pulses.
+    /// Ping streams by node id.
     pub pulses: BTreeMap<u64, Pulse>,
-    /// Cases.
+    /// The failure detector's indirect probes in flight, by request id.
     pub cases: BTreeMap<u64, Asked>,
-    /// Suspects that are let alone until.
+    /// Suspects that are not probed again before the given time.
     pub pauses: Vec<(Time, NodeId)>,
-    /// Questions.
+    /// Incoming indirect pings that wait for a response.
     pub answering: Vec<Answering>,
-    /// Ways round cut links.
+    /// Chooses detours around cut links.
     pub detours: Detours,
-    /// Questions about them.
+    /// Detour searches in flight, by request id.
     pub seeking: BTreeMap<u64, Seeking>,
-    /// Nodes to which connections go by way of another one.
+    /// Transit node of detoured connections, by destination node.
     pub connections_round: BTreeMap<u64, u64>,
-    /// Nodes to which packets do.
+    /// Transit node of detoured media packets, by destination node.
     pub packets_round: BTreeMap<u64, u64>,
-    /// Claims.
+    /// Outgoing claims by request id.
     pub claiming: BTreeMap<u64, Claiming>,
-    /// Claims of others.
+    /// Incoming claims that wait for a session to stop.
     pub letting_go: Vec<LettingGo>,
-    /// Mesh.
+    /// Outbound mesh links by node id.
     pub links: BTreeMap<u64, Link>,
-    /// Mesh, receiving.
+    /// Inbound mesh links by node id.
     pub senders: BTreeMap<u64, Sender>,
-    /// Proposals.
+    /// Proposals in flight.
     pub pending: BTreeMap<RequestId, Pending>,
     /// Leader that proposals were sent to.
     pub leader: Option<u64>,
-    /// Reads.
+    /// Linearizable reads in flight, by request id.
     pub reads: BTreeMap<u64, Read>,
-    /// Orphans.
+    /// Tracks participants of this node that have no session.
     pub orphans: Orphans,
-    /// Drain.
+    /// Picks the participants to move while the node drains.
     pub drain: drain::Plan,
-    /// Balance.
+    /// Picks the participants to move for load balancing.
     pub rebalance: rebalance::Plan,
     /// Ticks so far.
     pub ticks: u64,
-    /// Numbers given out.
+    /// Last request id allocated.
     pub numbers: u64,
-    /// An `Expire` is under way.
+    /// Whether an `Expire` proposal is in flight.
     pub expiring: bool,
-    /// Oldest sync that is not done.
+    /// Start time of the oldest unfinished disk sync.
     pub syncing: Option<Time>,
 }
 
@@ -368,7 +370,7 @@ impl Node {
         }
     }
 
-    /// Whether its process runs and is not stopped.
+    /// Returns true if the process exists and is not paused.
     #[must_use]
     pub const fn runs(&self) -> bool {
         self.process.is_some() && self.stalled.is_none()
@@ -454,19 +456,19 @@ impl Process {
         }
     }
 
-    /// A number of its own.
+    /// Allocates a request id that is unique within the process.
     pub const fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
     }
 }
 
-/// Settings of a node's sessions: the product's defaults.
+/// Returns the default session configuration.
 fn session_config(node: NodeId) -> SessionConfig {
     SessionConfig::new(node, Keys::new(Vec::new()))
 }
 
-/// A node's record as it writes it.
+/// Builds the node record that a process registers.
 fn record(id: u64, boot: BootId) -> Record {
     let relay = std::net::SocketAddr::from(([10, 0, 0, id as u8], 7882));
     Record {
@@ -484,24 +486,24 @@ fn record(id: u64, boot: BootId) -> Record {
 }
 
 impl World {
-    /// A node that is there.
+    /// Returns a node. Panics if the id is unknown.
     pub fn node(&mut self, id: u64) -> &mut Node {
-        self.nodes.get_mut(&id).expect("nodes are never forgotten")
+        self.nodes.get_mut(&id).expect("the node exists")
     }
 
-    /// The process of a node that runs.
+    /// Returns a node's process. Panics if the node is down.
     pub fn process(&mut self, id: u64) -> &mut Process {
         let process = self.node(id).process.as_mut();
-        process.expect("only asked where it runs")
+        process.expect("the node is running")
     }
 
-    /// A node's instant.
+    /// Returns the current virtual time as an `Instant`.
     #[must_use]
     pub fn instant(&self) -> Instant {
         self.base.instant(self.now)
     }
 
-    /// A node's process starts.
+    /// Starts a node's process, unless it is running or the node was removed.
     pub fn start(&mut self, id: u64) {
         self.boots += 1;
         let boot = BootId(self.boots * 1000 + id);
@@ -523,7 +525,7 @@ impl World {
         self.fact(&Fact::Started { node: id, boot });
     }
 
-    /// A node's process ends without a word. With `power`, its machine is silent, too.
+    /// Kills a node's process. With `power`, the machine loses power and sends no TCP resets.
     pub fn kill(&mut self, id: u64, power: bool) {
         let node = self.node(id);
         node.stalled = None;
@@ -539,7 +541,7 @@ impl World {
             self.net.darken(self.now, End::Node(id));
             return;
         }
-        // The system resets what was open.
+        // The kernel resets the process's open connections.
         let others: Vec<u64> = self
             .nodes
             .keys()
@@ -563,7 +565,7 @@ impl World {
         self.datagram(End::Node(from), End::Node(to), message);
     }
 
-    /// What became of a proposal.
+    /// Delivers a proposal's result to its waiter.
     pub fn decided(
         &mut self,
         id: u64,
@@ -592,11 +594,11 @@ impl World {
     }
 }
 
-/// Why a proposal came to nothing.
+/// The reason why a proposal failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// Refused by the state machine.
     Rejected(Rejection),
-    /// No answer in time.
+    /// The proposal timed out, or its leader lost the term.
     Unavailable,
 }

@@ -1,5 +1,5 @@
-//! What a run consists of: a seed, a cluster and a list of faults. A plan follows from a seed, or is read
-//! from a line per fault, so that a failing one can be shortened and kept.
+//! The plan of a run: a seed, a cluster size and a list of faults. A plan is generated from a seed
+//! or parsed from text, so a failing plan can be shrunk and saved.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,20 +7,20 @@ use std::str::FromStr;
 use crate::bug::Bug;
 use crate::rng::Rng;
 
-/// On whom a fault falls; found out when it begins.
+/// The node that a fault affects, resolved when the fault begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
-    /// This node.
+    /// The node with this id.
     Node(u64),
-    /// Whoever leads.
+    /// The current leader.
     Leader,
-    /// A node that does not lead, by chance.
+    /// A random node other than the leader.
     Follower,
     /// The home of this client.
     Home(usize),
 }
 
-/// A fault's kind; each lasts for the time that stands beside it.
+/// The kind of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// The process is killed and starts again afterwards.
@@ -29,21 +29,21 @@ pub enum Kind {
     Crashes,
     /// The machine loses its power and has it again afterwards.
     Power,
-    /// Every machine does.
+    /// All machines lose power, and restart afterwards.
     Blackout,
-    /// The process is stopped and goes on afterwards.
+    /// The process is paused, as by `SIGSTOP`, and resumes afterwards.
     Pause,
     /// The node is cut off from every other node.
     Isolate,
     /// The node is cut off from other nodes and from clients.
     Vanish,
-    /// Nodes with this one on one side, the rest on the other.
+    /// Nodes and clients are split randomly into two partitions.
     Halves,
-    /// What the node sends to other nodes is lost; it hears them.
+    /// The node's outbound traffic to other nodes is dropped.
     Mute,
-    /// What other nodes send to it is lost; they hear it.
+    /// The node's inbound traffic from other nodes is dropped.
     Deaf,
-    /// The way between the node and one other is cut.
+    /// The link between the node and one other node is cut.
     Link,
     /// As [`Kind::Isolate`], on and off.
     Flap,
@@ -51,28 +51,28 @@ pub enum Kind {
     Clients,
     /// A client is cut off from every node.
     Offline,
-    /// Everything takes long, now more, now less.
+    /// All links have high latency with jitter.
     Slow,
-    /// Everything takes long, and always equally long.
+    /// All links have high, constant latency.
     Far,
-    /// Much is lost, doubled and late; some of it wanders about for seconds.
+    /// All links lose, duplicate and reorder packets. Some packets arrive seconds late.
     Lossy,
-    /// The node's wall clock jumps and runs wrong.
+    /// The node's wall clock jumps and drifts.
     Clock,
-    /// The node's disk takes long.
+    /// The node's disk syncs are slow.
     Disk,
     /// The node is drained and serves again afterwards.
     Drain,
     /// The node is removed from the cluster; a new one joins afterwards.
     Replace,
-    /// The node's follower has a gap.
+    /// The node's change feed drops its backlog and restarts from the full state.
     Lag,
-    /// The node's follower is late with every change.
+    /// The node's change feed delays every change.
     Behind,
 }
 
 impl Kind {
-    /// All of them.
+    /// All fault kinds with their names in plans.
     pub const ALL: &'static [(Self, &'static str)] = &[
         (Self::Kill, "kill"),
         (Self::Crashes, "crashes"),
@@ -99,7 +99,7 @@ impl Kind {
         (Self::Behind, "behind"),
     ];
 
-    /// Its name in plans.
+    /// Returns the name used in plans.
     #[must_use]
     pub fn name(self) -> &'static str {
         let found = Self::ALL.iter().find(|(kind, _)| *kind == self);
@@ -107,46 +107,46 @@ impl Kind {
     }
 }
 
-/// A fault at its time.
+/// A scheduled fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timed {
-    /// When it begins, milliseconds.
+    /// Start time, in milliseconds.
     pub at_ms: u64,
-    /// What.
+    /// Kind of the fault.
     pub kind: Kind,
-    /// On whom.
+    /// The affected node.
     pub target: Target,
-    /// How long it lasts, milliseconds.
+    /// Duration, in milliseconds.
     pub for_ms: u64,
 }
 
 /// A run's plan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// Chance.
+    /// Seed of the random number generator.
     pub seed: u64,
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: u64,
-    /// How many of them decide.
+    /// Number of nodes that are Raft voters.
     pub voters: u64,
-    /// Clients.
+    /// Number of clients.
     pub clients: usize,
-    /// Faults.
+    /// The faults to inject.
     pub faults: Vec<Timed>,
     /// The bug that is planted.
     pub bug: Option<Bug>,
 }
 
-/// Before it nothing goes wrong.
+/// Fault-free time at the start of a run.
 const QUIET_MS: u64 = 7_000;
-/// From the last fault's end to the healing.
+/// Time from the end of the last fault until the whole cluster is healed.
 const REST_MS: u64 = 1_000;
-/// From the healing to the end: people who were given up have gone, those who came have settled.
+/// Time from healing to the end of the run. It lets abandoned sessions expire and new ones connect.
 pub const SETTLE_MS: u64 = 42_000;
 
 impl Plan {
-    /// The plan of a seed. Each enables a few kinds of faults only, so that some are met often and
-    /// together (swarm testing, Groce 2012).
+    /// Generates the plan of a seed. Each plan uses only a few fault kinds, so that they repeat and
+    /// overlap (swarm testing, Groce 2012).
     #[must_use]
     pub fn of_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(1);
@@ -197,7 +197,7 @@ impl Plan {
         }
     }
 
-    /// When everything is healed, milliseconds.
+    /// Returns the time at which all faults are healed, in milliseconds.
     #[must_use]
     pub fn heal_ms(&self) -> u64 {
         let ends = self.faults.iter().map(|fault| fault.at_ms + fault.for_ms);
@@ -226,7 +226,7 @@ impl FromStr for Target {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let number = |text: &str| text.parse().map_err(|_| format!("no number: {text}"));
+        let number = |text: &str| text.parse().map_err(|_| format!("invalid number: {text}"));
         match text {
             "leader" => Ok(Self::Leader),
             "follower" => Ok(Self::Follower),
@@ -236,7 +236,7 @@ impl FromStr for Target {
                 } else if let Some(client) = text.strip_prefix("home") {
                     Ok(Self::Home(number(client)? as usize))
                 } else {
-                    Err(format!("no target: {text}"))
+                    Err(format!("unknown target: {text}"))
                 }
             }
         }
@@ -277,7 +277,7 @@ impl FromStr for Plan {
             let words: Vec<&str> = line.split_whitespace().collect();
             let number = |text: &str| {
                 let parsed: Result<u64, _> = text.parse();
-                parsed.map_err(|_| format!("no number: {text}"))
+                parsed.map_err(|_| format!("invalid number: {text}"))
             };
             match words[..] {
                 [] => {}
@@ -296,9 +296,9 @@ impl FromStr for Plan {
                         [] => None,
                         ["bug", name] => {
                             let found = Bug::ALL.iter().find(|bug| bug.name() == *name);
-                            Some(*found.ok_or_else(|| format!("no bug: {name}"))?)
+                            Some(*found.ok_or_else(|| format!("unknown bug: {name}"))?)
                         }
-                        _ => return Err(format!("what is {rest:?}?")),
+                        _ => return Err(format!("unexpected words: {rest:?}")),
                     };
                     plan = Some(Self {
                         seed: number(seed)?,
@@ -311,8 +311,8 @@ impl FromStr for Plan {
                 }
                 ["at", at, kind, target, "for", span] => {
                     let found = Kind::ALL.iter().find(|(_, name)| *name == kind);
-                    let (kind, _) = found.ok_or_else(|| format!("no fault: {kind}"))?;
-                    let plan = plan.as_mut().ok_or("the cluster's line comes first")?;
+                    let (kind, _) = found.ok_or_else(|| format!("unknown fault: {kind}"))?;
+                    let plan = plan.as_mut().ok_or("the seed line must come first")?;
                     plan.faults.push(Timed {
                         at_ms: number(at)?,
                         kind: *kind,
@@ -320,10 +320,10 @@ impl FromStr for Plan {
                         for_ms: number(span)?,
                     });
                 }
-                _ => return Err(format!("cannot read: {line}")),
+                _ => return Err(format!("invalid line: {line}")),
             }
         }
-        plan.ok_or_else(|| "no cluster".to_owned())
+        plan.ok_or_else(|| "missing seed line".to_owned())
     }
 }
 
@@ -332,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_reads_what_it_writes() {
+    fn plan_round_trips_through_text() {
         for seed in 0..200 {
             let mut plan = Plan::of_seed(seed);
             plan.bug = Bug::ALL.get(seed as usize).copied();

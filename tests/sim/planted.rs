@@ -1,5 +1,5 @@
-//! Whether planted bugs are caught: each has a plan, kept as a file, under which an invariant breaks with
-//! the bug and none without it, with one of the first seeds from the plan's on.
+//! Checks that the simulator detects the planted bugs. Each bug has a plan file that violates an
+//! invariant with the bug and passes without it.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,27 +9,27 @@ use crate::plan::Plan;
 use crate::run::{run, shrink};
 use crate::witness::Violation;
 
-/// Seeds that a plan is tried with. When a timing changes anywhere, another seed than the plan's may be the one that
-/// shows the bug; a plan that none of so many does not show it with does not aim at it any more.
+/// Maximum number of seeds to try with a plan. Any timing change can alter which seed triggers the
+/// bug. If none of them does, the plan is outdated.
 const SEEDS_MAX: u64 = 400;
 
 /// A bug that was caught.
 #[derive(Clone, Debug)]
 pub struct Caught {
-    /// Which.
+    /// The planted bug.
     pub bug: Bug,
-    /// By what.
+    /// The violation that exposed the bug.
     pub violation: Violation,
     /// How many seeds were tried.
     pub seeds: u64,
-    /// How long all of them took on this machine.
+    /// Real time spent on all tried seeds.
     pub took: Duration,
 }
 
-/// The plan kept for a bug.
+/// Loads the plan of a planted bug.
 ///
 /// # Errors
-/// There is none, or it cannot be read.
+/// Fails if the file is missing, invalid or names another bug.
 pub fn plan_of(folder: &Path, bug: Bug) -> Result<Plan, String> {
     let path = folder.join(format!("{bug}.plan"));
     let text =
@@ -42,10 +42,10 @@ pub fn plan_of(folder: &Path, bug: Bug) -> Result<Plan, String> {
     }
 }
 
-/// Runs a bug's plan with and without it.
+/// Runs a bug's plan with and without the bug.
 ///
 /// # Errors
-/// It is not caught by any seed under which the plan passes without it.
+/// Fails if no seed violates an invariant only with the bug.
 pub fn catch(folder: &Path, bug: Bug) -> Result<Caught, String> {
     let plan = plan_of(folder, bug)?;
     let began = Instant::now();
@@ -73,8 +73,8 @@ pub fn catch(folder: &Path, bug: Bug) -> Result<Caught, String> {
     ))
 }
 
-/// Looks for a seed that catches a bug and passes without it; gives the shortened plan and how many seeds
-/// it took.
+/// Searches for a seed that fails only with the bug. Returns the shrunk plan, its violation and the
+/// number of seeds tried.
 #[must_use]
 pub fn hunt(bug: Bug, from: u64, seeds: u64) -> Option<(Plan, Violation, u64)> {
     for seed in from..from + seeds {

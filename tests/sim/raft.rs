@@ -1,15 +1,15 @@
-//! Consensus as the nodes see it: a log with leaders, terms, elections and quorums, under the real state
-//! machine. A model of openraft's behaviour, not openraft itself; that one is exercised elsewhere.
+//! A model of openraft's behaviour that drives the production state machine. Other suites test
+//! openraft itself.
 //!
 //! ```text
 //! World ─ tick, handle ─ Replica ─ Out::Send ── network
 //!                           ├──── Out::Sync ── disk, later Replica::synced
 //!                           └──── Out::Applied ─ feed of the node
 //! ```
-//! Faithful in: one vote per term, kept on disk; acknowledgement only of what is synced; pre-votes and
-//! leases of followers; commit by a majority of the voters in the leader's own term; read index; snapshots
-//! in the product's own encoding; one change of the voters at a time. A killed node loses what it had not
-//! synced. Raft (Ongaro 2014) §3, §4.1, §6.4, §9.6.
+//! The model covers persistent votes, sync before acknowledgement, pre-vote, leader leases,
+//! ReadIndex and single-server membership changes. A leader commits by majority in its own term.
+//! Snapshots use the production encoding. A killed node loses its unsynced entries. See Raft
+//! (Ongaro 2014) §3, §4.1, §6.4, §9.6.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,13 +30,13 @@ use crate::bug::Bug;
 use crate::rng::Rng;
 use crate::time::{Time, ms};
 
-/// How often a leader makes itself known.
+/// The leader's heartbeat interval.
 const HEARTBEAT: u64 = ms(50);
-/// Least and most time without a leader before a voter stands; as `GroupConfig` has it.
+/// Minimum and maximum election timeout, as in `GroupConfig`.
 const ELECTION: (u64, u64) = (ms(150), ms(300));
-/// Entries in the log after which a snapshot takes their place.
+/// Log length above which the log is compacted into a snapshot.
 const SNAPSHOT_AFTER: usize = 40;
-/// Every so many entries the state's hash is taken.
+/// Number of entries between state hashes.
 const HASHED: u64 = 16;
 /// Entries per append.
 const APPEND_MAX: usize = 64;
@@ -65,7 +65,7 @@ struct Read {
     round: u64,
 }
 
-/// One node's share of the log.
+/// One node's Raft replica.
 #[derive(Debug)]
 pub struct Replica {
     id: u64,
@@ -92,13 +92,13 @@ pub struct Replica {
     round: u64,
     peers: BTreeMap<u64, Peer>,
     reads: Vec<Read>,
-    /// Leader, its term and the place up to which the log is known to be like its.
+    /// An acknowledgement that waits for the disk sync: leader, term and match index.
     owed: Option<(u64, u64, u64)>,
     gone: Option<u64>,
 }
 
 impl Replica {
-    /// A replica with an empty disk; `members` are those of the founder's first entry.
+    /// Creates a replica with an empty log and the bootstrap membership `members`.
     #[must_use]
     pub fn new(id: u64, members: Members, bug: Option<Bug>) -> Self {
         let state = State::default();
@@ -137,7 +137,7 @@ impl Replica {
         }
     }
 
-    /// The process ended and begins anew with what its disk has.
+    /// Discards all volatile state and unsynced entries, as a process restart does.
     pub fn restart(&mut self, now: Time, rng: &mut Rng) {
         while self.last().0 > self.synced {
             self.log.pop_back();
@@ -165,43 +165,44 @@ impl Replica {
         self.resample(rng);
     }
 
-    /// The newest state applied here, as the feed shows it.
+    /// Returns the applied state without the request deduplication table, as the change feed
+    /// publishes it.
     #[must_use]
     pub const fn state(&self) -> &Arc<State> {
         &self.published
     }
 
-    /// The whole state, remembered requests and all.
+    /// Returns the applied state including the request deduplication table.
     #[must_use]
     pub const fn full_state(&self) -> &State {
         &self.state
     }
 
-    /// Place of the last entry applied here.
+    /// Returns the index of the last applied entry.
     #[must_use]
     pub const fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// Who leads, as far as is known here.
+    /// Returns the last known leader.
     #[must_use]
     pub const fn leader(&self) -> Option<u64> {
         self.leader
     }
 
-    /// Its term.
+    /// Returns the current term.
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.term
     }
 
-    /// Whether it leads, as far as it knows.
+    /// Returns true if this replica considers itself the leader.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.role == Role::Leader
     }
 
-    /// The members as its log has them.
+    /// Returns the latest membership in the log.
     #[must_use]
     pub const fn members(&self) -> &Members {
         &self.members
@@ -213,13 +214,13 @@ impl Replica {
         self.at
     }
 
-    /// Since when a member has been silent, for a leader.
+    /// Returns the time of a member's last response. Meaningful only on the leader.
     #[must_use]
     pub fn silent_since(&self, member: u64) -> Option<Time> {
         self.peers.get(&member).map(|peer| peer.heard)
     }
 
-    /// How far a member's log is behind, for a leader.
+    /// Returns the number of entries that a member lacks. Meaningful only on the leader.
     #[must_use]
     pub fn lag(&self, member: u64) -> Option<u64> {
         let peer = self.peers.get(&member)?;
@@ -241,14 +242,14 @@ impl Replica {
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// An entry that is still in the log.
+    /// Returns the entry at `index`, unless it is compacted or not yet appended.
     #[must_use]
     pub fn entry(&self, index: u64) -> Option<&Arc<Logged>> {
         let offset = index.checked_sub(self.base.index + 1)?;
         self.log.get(usize::try_from(offset).ok()?)
     }
 
-    /// Time of the newest entry, applied or not: what follows is not before it.
+    /// Returns the timestamp of the last entry, which is the lower bound for the next one.
     fn newest_at(&self) -> UnixMillis {
         self.log
             .back()
@@ -297,14 +298,14 @@ impl Replica {
         self.published = Arc::new(shown);
     }
 
-    /// Some time has passed.
+    /// Sends heartbeats as the leader, or starts a pre-vote after the election timeout.
     pub fn tick(&mut self, now: Time, rng: &mut Rng, out: &mut Vec<Out>) {
         if self.role == Role::Leader {
             if now - self.beat >= HEARTBEAT {
                 self.beat(now, out);
             }
         } else if self.members.voters.contains(&self.id) && now - self.heard >= self.timeout {
-            // Who led last is taken for the leader until there is a vote for another, as openraft shows it.
+            // Like openraft, keep reporting the last leader during the pre-vote.
             self.heard = now;
             self.resample(rng);
             self.stand(true, out);
@@ -367,7 +368,7 @@ impl Replica {
         }
     }
 
-    /// Appends to the log; whether this node leads.
+    /// Appends the commands as one entry. Returns false if this replica is not the leader.
     pub fn propose(&mut self, wall: UnixMillis, commands: Vec<Entry>, out: &mut Vec<Out>) -> bool {
         if self.role != Role::Leader {
             return false;
@@ -377,7 +378,8 @@ impl Replica {
         true
     }
 
-    /// Changes the members, if none of an earlier change is under way.
+    /// Appends a membership change. Returns false unless this replica leads, has committed in its
+    /// term and has no change pending.
     pub fn change_members(&mut self, members: Members, out: &mut Vec<Out>) -> bool {
         let under_way = self
             .log
@@ -416,7 +418,7 @@ impl Replica {
         self.advance(out);
     }
 
-    /// The disk has everything up to this place.
+    /// Records that the log is durable up to `index`.
     pub fn synced(&mut self, index: u64, out: &mut Vec<Out>) {
         self.synced = self.synced.max(index.min(self.last().0));
         if self.role == Role::Leader {
@@ -567,7 +569,7 @@ impl Replica {
         self.owed = None;
     }
 
-    /// A message of another replica.
+    /// Handles a message from another replica.
     pub fn handle(
         &mut self,
         now: Time,
@@ -623,12 +625,12 @@ impl Replica {
             }
             RaftMessage::AskIndex { id } => self.read(id, Some(from), now, out),
             RaftMessage::Index { id, index } => out.push(Out::ReadIndex(id, index)),
-            // The node's own.
+            // `World::raft_receives` handles forwarded proposals.
             RaftMessage::Forward { .. } | RaftMessage::NotLeader { .. } => {}
         }
     }
 
-    /// Takes note of a leader; whether it is one.
+    /// Accepts `from` as the leader of `term`. Returns false if the term is stale.
     fn follow(
         &mut self,
         now: Time,
@@ -738,7 +740,7 @@ impl Replica {
         let message = RaftMessage::Appended {
             term: self.term,
             fits: true,
-            // What is applied here is the same, whether it came by the log or by a snapshot.
+            // Applied entries match the leader's, whether they came from the log or a snapshot.
             matched: self.synced.max(self.base.index).min(index),
             round: 0,
         };

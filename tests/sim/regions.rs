@@ -1,11 +1,11 @@
-//! Five to ten regions on a virtual clock, with seeded delays, clients and faults.
+//! Simulates five to ten regions on a virtual clock, with seeded delays, clients and faults.
 //!
 //! ```text
-//! real       state, export, encoding, mirror, judge of regions, orphans, relays
+//! real       state, export, encoding, mirror, region failure detector, orphans, relays
 //! modelled   a region's log (it commits at once), feeds, clients
 //! ```
-//! What happens inside one region is the subject of [`crate::world`]. Feeds have no detours here, so
-//! a bad link is worse than in a real cluster.
+//! [`crate::world`] simulates the inside of one region. Feeds have no detours here, so a bad link
+//! is worse than in a real cluster.
 
 mod clients;
 mod faults;
@@ -33,17 +33,18 @@ use invariants::Watch;
 type Ms = u64;
 
 const STEP: Ms = 20;
-/// Faults and clients' changes end here.
+/// Time at which faults and client actions stop.
 const CALM_FROM: Ms = 120_000;
-/// Time for an orphan to leave, and for a record that it had displaced to come back.
+/// End of a run. Leaves time for an orphan to expire, and for a record that it displaced to be
+/// imported again.
 const END: Ms = CALM_FROM + 50_000;
 const DETECTION: Duration = Duration::from_secs(5);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A defect that a run can have on purpose.
+/// A planted bug for the multi-region simulation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionBug {
-    /// A leader goes on after a gap in a feed.
+    /// A leader keeps importing after a gap in a feed.
     GapIgnored,
     /// Tombstones are not exported.
     NoTombstones,
@@ -51,11 +52,11 @@ pub enum RegionBug {
     OrphansExported,
     /// A participant leaves as soon as its former region withdraws it.
     WithdrawnLeaves,
-    /// One region's silence is enough for the verdict.
+    /// A region declares another region lost without a majority.
     VerdictAlone,
     /// The participants of a silent region leave at once.
     EvictsEarly,
-    /// Records that have lost are not tried again.
+    /// Imported records that lost a conflict are never retried.
     LosersForgotten,
     /// A takeover by another region does not raise the term.
     TermNotRaised,
@@ -66,7 +67,7 @@ pub enum RegionBug {
 }
 
 impl RegionBug {
-    /// All of them.
+    /// All planted region bugs.
     pub const ALL: [Self; 10] = [
         Self::GapIgnored,
         Self::NoTombstones,
@@ -88,7 +89,7 @@ impl RegionBug {
     }
 }
 
-/// How often each notable thing happened.
+/// Event counts by name.
 pub type Coverage = BTreeMap<&'static str, u64>;
 
 /// Runs one seed.
@@ -129,7 +130,7 @@ pub fn run_seeds(seeds: std::ops::Range<u64>, threads: usize) -> (Coverage, Vec<
 /// A region, and what its processes hold in memory.
 struct Region {
     site: Site,
-    /// When its processes start again, while they are gone.
+    /// The restart time, while the region is down.
     down_until: Option<Ms>,
     judge: RegionJudge,
     seen: Observations,
@@ -248,7 +249,7 @@ impl Planet {
         Ok(())
     }
 
-    /// Meets deadlines, and lets participants without a client leave.
+    /// Expires due deadlines in a region and removes its timed-out orphans.
     fn expire(&mut self, at: usize) {
         let now = self.instant();
         let Region { site, orphans, .. } = &mut self.regions[at];

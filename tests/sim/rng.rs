@@ -1,8 +1,9 @@
-//! The one source of chance of a run: a seed gives the same numbers everywhere, forever.
+//! The only source of randomness in a run. A seed gives the same numbers on every platform.
 //!
-//! SplitMix64 (Steele, Lea, Flood 2014): written out here so that no dependency's change moves seeds.
+//! SplitMix64 (Steele, Lea, Flood 2014) is implemented here so that dependency updates cannot
+//! change runs.
 
-/// A generator. Parts of the world that must not disturb each other fork their own.
+/// A seeded random number generator. Independent components fork their own.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -13,7 +14,7 @@ impl Rng {
         Self(seed ^ 0x5851_f42d_4c95_7f2d)
     }
 
-    /// Another one that depends on this one's seed and a label only.
+    /// Derives a generator from the current state and a label, without advancing this one.
     #[must_use]
     pub const fn fork(&self, label: u64) -> Self {
         let mut forked = Self(self.0 ^ label.wrapping_mul(0xd134_2543_de82_ef95));
@@ -21,7 +22,7 @@ impl Rng {
         forked
     }
 
-    /// Any number.
+    /// Returns the next random number.
     pub const fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut value = self.0;
@@ -40,12 +41,12 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// True in so many of a thousand cases.
+    /// Returns true with probability `count` / 1000.
     pub const fn per_mille(&mut self, count: u64) -> bool {
         self.below(1000) < count
     }
 
-    /// One of them; `None` if there is none.
+    /// Returns a random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
         if of.is_empty() {
             return None;
@@ -53,7 +54,7 @@ impl Rng {
         of.get(self.below(of.len() as u64) as usize)
     }
 
-    /// 32 bytes.
+    /// Returns 32 random bytes.
     pub fn seed(&mut self) -> [u8; 32] {
         let mut seed = [0; 32];
         for part in seed.chunks_exact_mut(8) {

@@ -1,5 +1,5 @@
-//! One run from its plan to its verdict: faults with every invariant checked at every step, then healing,
-//! and what has to hold once all has settled. And the shortening of plans that fail.
+//! Runs plans and shrinks failing ones. A run injects faults while checking invariants, then heals
+//! the cluster and checks its final state.
 
 use std::time::Instant;
 
@@ -8,16 +8,16 @@ use crate::time::{Time, ms};
 use crate::witness::{Coverage, Violation};
 use crate::world::World;
 
-/// What a run gave.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The first invariant that did not hold.
     pub violation: Option<Violation>,
-    /// Hash of everything that happened.
+    /// Hash of all events, for checking determinism.
     pub trace: u64,
     /// Simulated microseconds.
     pub simulated: u64,
-    /// What it met.
+    /// Counts of the events that the run exercised.
     pub coverage: Coverage,
 }
 
@@ -27,7 +27,7 @@ pub fn run(plan: &Plan) -> Outcome {
     run_telling(plan, false)
 }
 
-/// The same, told in lines on standard error if wanted.
+/// Runs a plan like [`run`], and optionally prints a trace to standard error.
 #[must_use]
 pub fn run_telling(plan: &Plan, tells: bool) -> Outcome {
     let end = Time(ms(plan.end_ms()));
@@ -61,8 +61,8 @@ const fn world_mark(trace: &mut u64, value: u64) {
         .rotate_left(5);
 }
 
-/// A plan with fewer, shorter faults and less around them that breaks the same invariant. Tries until
-/// nothing can be left out or `tries` runs have been made.
+/// Returns a smaller plan that violates the same invariant. Stops when no reduction works or after
+/// `tries` runs.
 #[must_use]
 pub fn shrink(plan: &Plan, violation: &Violation, tries: u32) -> (Plan, Violation) {
     let mut best = (plan.clone(), violation.clone());
@@ -122,23 +122,23 @@ fn smaller(plan: &Plan) -> Vec<Plan> {
     candidates
 }
 
-/// What a range of seeds gave.
+/// The combined results of several runs.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
-    /// Runs.
+    /// Number of runs.
     pub runs: u64,
     /// Simulated microseconds.
     pub simulated: u64,
-    /// Seconds of a processor.
+    /// Real run time in seconds, summed over all threads.
     pub seconds: f64,
     /// Runs that broke an invariant.
     pub failed: Vec<(Plan, Violation)>,
-    /// What they met.
+    /// Counts of the events that the runs exercised.
     pub coverage: Coverage,
 }
 
 impl Record {
-    /// Takes a run.
+    /// Adds the outcome of one run.
     pub fn add(&mut self, plan: &Plan, outcome: Outcome, began: Instant) {
         self.runs += 1;
         self.simulated += outcome.simulated;
@@ -149,7 +149,7 @@ impl Record {
         }
     }
 
-    /// Adds another one's.
+    /// Adds the results in `other`.
     pub fn merge(&mut self, other: Self) {
         self.runs += other.runs;
         self.simulated += other.simulated;
@@ -158,7 +158,7 @@ impl Record {
         self.coverage.add(&other.coverage);
     }
 
-    /// One line for people.
+    /// Formats a one-line summary.
     #[must_use]
     pub fn line(&self) -> String {
         let simulated = self.simulated as f64 / 1e6;
@@ -172,7 +172,7 @@ impl Record {
     }
 }
 
-/// Runs seeds on so many threads. Stops early once `most` runs have failed.
+/// Runs `count` seeds in parallel. Each thread stops after `most` failures.
 #[must_use]
 pub fn run_seeds(from: u64, count: u64, threads: u64, most: usize) -> Record {
     let threads = threads.max(1);

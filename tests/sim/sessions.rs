@@ -1,5 +1,5 @@
-//! A node's sessions: the product's `Session` behind the product's inbox, driven as its task does, with the
-//! way in that `api/rtc` has.
+//! Drives the production `Session` and inbox as the server's session task does. Also models the
+//! admission of connections in `api/rtc`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,28 +31,28 @@ use crate::world::{What, World};
 
 /// How long a client that was told to resume may take to close its connection.
 const FAREWELL_MAX: u64 = secs(2);
-/// Lane of a signal connection; its number is added.
+/// Base stream id of signal connections. The connection id is added to it.
 const SIGNAL: u64 = 1 << 30;
 
 /// A session's task.
 pub struct Task {
-    /// The session.
+    /// The production session state machine.
     pub session: Session,
-    /// Its room.
+    /// Room name.
     pub room: RoomName,
-    /// Its sid.
+    /// Participant sid.
     pub sid: ParticipantSid,
-    /// Whose client.
+    /// Index of the client.
     pub client: usize,
     /// Newest signal connection.
     pub connection: Option<u64>,
-    /// What came of a claim.
+    /// A claim result that the session has not received yet.
     pub claimed: Option<Claimed>,
     /// The participant's epoch when its resume arrived.
     pub previous_epoch: Epoch,
     outlet: Outlet,
     outcomes: VecDeque<(RequestId, Result<Reply, CommitError>)>,
-    /// The connection that waits for the join.
+    /// The signal connection that waits for the join to commit.
     admission: Option<u64>,
     let_go: Option<oneshot::Sender<()>>,
     ended: Option<LeaveReason>,
@@ -62,7 +62,7 @@ pub struct Task {
 }
 
 impl Process {
-    /// Whether something waits in a session's peer.
+    /// Returns true if the session has queued outbound data messages.
     #[must_use]
     pub fn has_held(&self, key: u64) -> bool {
         self.sessions
@@ -70,7 +70,7 @@ impl Process {
             .is_some_and(|task| !task.held.is_empty())
     }
 
-    /// The lease has lapsed: what a session wants to send waits in its peer.
+    /// Queues an outbound data message until the node may send again.
     pub fn engine_held(&mut self, key: u64, payload: Bytes) {
         if let Some(task) = self.sessions.get_mut(&key) {
             task.held.push_back(payload);
@@ -79,7 +79,7 @@ impl Process {
 }
 
 impl World {
-    /// A client's message for a node.
+    /// Handles a message from a client to a node.
     pub fn session_receives(&mut self, id: u64, client: usize, message: Message) {
         match message {
             Message::Open {
@@ -117,7 +117,7 @@ impl World {
                 let process = self.process(id);
                 let is_known = process.engine.peers.contains_key(&association.key);
                 if association.boot == process.boot && is_known {
-                    // Data comes only on a way that is up.
+                    // Incoming data proves that the media connection is established.
                     self.engine_reached(id, association.key);
                     let channel = media::Channel::Reliable;
                     let event = media::Event::Data { channel, payload };
@@ -175,7 +175,7 @@ impl World {
         );
     }
 
-    /// An upgrade request: `api/rtc`.
+    /// Handles a WebSocket upgrade request as `api/rtc` does.
     fn admit(&mut self, id: u64, client: usize, connection: u64, connect: Box<Connect>) {
         let Some(reconnect) = connect.parameters.reconnect.clone() else {
             self.join(id, client, connection, connect);
@@ -246,7 +246,7 @@ impl World {
         true
     }
 
-    /// The log has been read for a client that wants a session back.
+    /// Adopts or refuses a resuming client after the linearizable read.
     pub fn resume_read(
         &mut self,
         id: u64,
@@ -371,7 +371,7 @@ impl World {
         key
     }
 
-    /// A session is given something.
+    /// Passes an input to a session and handles its outputs.
     fn input(&mut self, id: u64, key: u64, input: Input<'_>) {
         let now = self.instant();
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
@@ -380,12 +380,12 @@ impl World {
         }
     }
 
-    /// An engine's word for a session.
+    /// Passes a media engine event to a session.
     pub fn engine_says(&mut self, id: u64, key: u64, event: media::Event) {
         self.input(id, key, Input::Media(event));
     }
 
-    /// A proposal of a session is decided.
+    /// Queues a proposal's result for its session.
     pub fn session_decided(
         &mut self,
         id: u64,
@@ -403,7 +403,7 @@ impl World {
         }
     }
 
-    /// Sessions have something to do.
+    /// Schedules a run of the node's sessions, unless one is scheduled.
     pub fn sessions_soon(&mut self, id: u64) {
         let wait = self.rng.range(10, 600);
         let process = self.process(id);
@@ -414,7 +414,8 @@ impl World {
         }
     }
 
-    /// Sessions take what waits for them; some a little later than others.
+    /// Lets each session process its queued inputs. Defers some at random, to model task
+    /// scheduling.
     pub fn run_sessions(&mut self, id: u64) {
         self.process(id).sessions_due = false;
         let keys: Vec<u64> = self.process(id).sessions.keys().copied().collect();
@@ -515,7 +516,7 @@ impl World {
         }
     }
 
-    /// Carries a session's outputs out.
+    /// Handles all pending outputs of a session.
     fn follow_up(&mut self, id: u64, key: u64) {
         let until = self.now + FAREWELL_MAX;
         let state = Arc::clone(self.node(id).replica.state());
@@ -600,7 +601,7 @@ impl World {
         };
         let client = task.client;
         if let Some(connection) = task.admission.take() {
-            // The first response: the join is in the log.
+            // The first response means that the join is committed.
             task.connection = Some(connection);
             self.opened(id, client, connection);
         }
@@ -654,7 +655,7 @@ impl World {
         }
     }
 
-    /// Deadlines of sessions.
+    /// Fires session timeouts, closes lingering connections and sends queued data.
     pub fn sessions_tick(&mut self, id: u64) {
         let (now, instant) = (self.now, self.instant());
         let sends = self.may_send(id);

@@ -1,11 +1,11 @@
-//! A run told in lines: what somebody reads who wants to know why a plan fails.
+//! Formats facts as a readable trace, for debugging a failing plan.
 
 use flotilla_model::event::Event;
 
 use crate::time::Time;
 use crate::witness::Fact;
 
-/// A fact in one line; `None` for those that come by the thousand.
+/// Formats a fact as one line. Returns `None` for high-volume facts.
 #[must_use]
 pub fn line(now: Time, fact: &Fact<'_>) -> Option<String> {
     let text = match fact {
@@ -20,11 +20,11 @@ pub fn line(now: Time, fact: &Fact<'_>) -> Option<String> {
             let of = data.revision;
             let only = &data.only;
             format!(
-                "node {node} takes {sequence} of {sender} from node {from}, of revision {of}, {only}"
+                "node {node} receives {sequence} of {sender} from node {from}, of revision {of}, {only}"
             )
         }
         Fact::FedAnew { node, state, .. } => {
-            format!("node {node} begins anew from revision {}", state.revision)
+            format!("node {node} restarts its feed at revision {}", state.revision)
         }
         Fact::Installed { node, index, .. } => format!("node {node} installs entry {index}"),
         Fact::Applied { node, advance, .. } => {

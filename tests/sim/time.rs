@@ -1,4 +1,4 @@
-//! Virtual time: microseconds since a run began, and the instants and wall clocks made of them.
+//! Virtual time in microseconds, and its conversion to `Instant` and wall clock time.
 
 use std::ops::{Add, Sub};
 use std::time::{Duration, Instant};
@@ -37,28 +37,28 @@ impl Sub for Time {
     }
 }
 
-/// Where a run's instants count from. Only differences between them matter.
+/// The `Instant` at which virtual time is zero.
 #[derive(Clone, Copy, Debug)]
 pub struct Base(Instant);
 
 impl Base {
-    /// A base far enough from the machine's beginning that earlier instants exist.
+    /// Creates a base one hour in the future, so that subtracting a duration cannot underflow.
     #[must_use]
     pub fn new() -> Self {
         Self(Instant::now() + Duration::from_secs(3600))
     }
 
-    /// The instant of a moment.
+    /// Converts virtual time to an `Instant`.
     #[must_use]
     pub fn instant(self, time: Time) -> Instant {
         self.0 + Duration::from_micros(time.0)
     }
 
-    /// The moment of an instant; the beginning for earlier ones.
+    /// Converts an `Instant` to virtual time, saturating at zero.
     #[must_use]
     pub fn time(self, instant: Instant) -> Time {
         let since = instant.saturating_duration_since(self.0);
-        // Up, so that a timer never comes a fraction too early and is set once more.
+        // Round up, so that a timer never fires early and has to be set again.
         Time(since.as_nanos().div_ceil(1000) as u64)
     }
 }
@@ -72,17 +72,17 @@ impl Default for Base {
 /// Wall clock at the beginning of every run.
 const WALL: u64 = 1_700_000_000_000;
 
-/// A node's wall clock: it runs at another rate and may jump; nothing but stamps may depend on it.
+/// A node's wall clock, which may drift and jump. Only timestamps may depend on it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WallClock {
-    /// Ahead of true time, milliseconds.
+    /// Offset from true time, in milliseconds.
     pub offset_ms: i64,
-    /// Gains so many microseconds per second.
+    /// Drift, in microseconds per second.
     pub drift_ppm: i64,
 }
 
 impl WallClock {
-    /// What it shows.
+    /// Returns the clock's reading at a virtual time.
     #[must_use]
     pub const fn at(self, time: Time) -> UnixMillis {
         let drifted = (time.0 / 1000) as i64 * self.drift_ppm / 1_000_000;

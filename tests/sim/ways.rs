@@ -1,7 +1,7 @@
-//! Ways round cut links: drives the product's `Detours` and carries what takes another way.
+//! Detours around cut links: drives the production `Detours` and delivers detoured messages.
 //!
-//! Models what the mesh and the engine do with them: connections between two nodes, and relayed packets, go by way of
-//! a third node. What a node answers goes back on the way that it was asked on. A connection whose way is cut breaks.
+//! Connections and relayed packets between two nodes pass through a transit node. A response takes
+//! the route of its request. A connection breaks if its detour is cut.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,27 +17,27 @@ use crate::raft::RaftMessage;
 use crate::time::{Time, ms};
 use crate::world::{What, World};
 
-/// Who hears a node: a question to others under way.
+/// A search for a transit node, with indirect pings in flight.
 #[derive(Debug)]
 pub struct Seeking {
-    /// About whom.
+    /// The unreachable destination.
     pub node: NodeId,
-    /// Who was asked, best first, and what came of it.
+    /// Candidate transit nodes, best first, with their responses.
     pub asked: Vec<(NodeId, Option<Finding>)>,
-    /// Until when.
+    /// Time at which the request times out.
     pub deadline: Time,
 }
 
-/// How something travels between two nodes.
+/// The routing class of a message between two nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Way {
-    /// Directly, whatever there is: signs of life and questions about them.
+    /// Never detoured: pings, connect probes and indirect pings.
     Direct,
-    /// On a connection of the sender's.
+    /// Uses a connection that the sender opened.
     Asks,
-    /// On a connection of the receiver's.
+    /// Uses a connection that the receiver opened.
     Answers,
-    /// As a relayed packet.
+    /// Uses the route of relayed media packets.
     Packet,
 }
 
@@ -64,7 +64,7 @@ fn way_of(message: &Message) -> Way {
 }
 
 impl World {
-    /// The node by way of which something travels; `None`: directly.
+    /// Returns the transit node for a message, or `None` if it is sent directly.
     #[must_use]
     pub fn by_way_of(&self, from: End, to: End, message: &Message) -> Option<u64> {
         let (End::Node(from), End::Node(to)) = (from, to) else {
@@ -79,13 +79,13 @@ impl World {
         }
     }
 
-    /// Sends something by way of another node, in order.
+    /// Sends a message through transit node `via`, preserving order.
     pub fn carry(&mut self, from: End, via: u64, to: End, message: Message) {
         let at = self.net.carried(self.now, &mut self.rng, from, to);
         self.at(at, What::Carried(from, via, to, Box::new(message)));
     }
 
-    /// What another node carries arrives, if the way is whole.
+    /// Delivers a detoured message if the transit node runs and both hops are up.
     pub fn carried(&mut self, from: End, via: u64, to: End, message: Message) {
         let on_the_way = End::Node(via);
         let runs = self.nodes.get(&via).is_some_and(crate::node::Node::runs);
@@ -100,7 +100,7 @@ impl World {
         }
     }
 
-    /// Something on a stream is lost: nothing more comes on it.
+    /// Breaks a detoured mesh stream at both ends after it lost a frame.
     fn tunnel_broke(&mut self, from: u64, to: u64, stream: u64) {
         if let Some(process) = &mut self.node(to).process {
             let sender = process.senders.entry(from).or_default();
@@ -115,7 +115,7 @@ impl World {
         }
     }
 
-    /// Looks for ways round links that are cut.
+    /// Updates a node's detours from the liveness of its peers.
     pub fn look_for_ways(&mut self, id: u64) {
         let now = self.instant();
         let state = std::sync::Arc::clone(self.node(id).replica.state());
@@ -157,7 +157,7 @@ impl World {
                         None => ways.remove(&node.0),
                     };
                     self.witness.coverage.detours += u64::from(via.is_some());
-                    // They are opened anew.
+                    // Reconnect over the new route.
                     self.link_broke(id, node.0);
                 }
             }
@@ -193,7 +193,7 @@ impl World {
         self.process(id).seeking.insert(number, seeking);
     }
 
-    /// Somebody says what it finds about a node; whether it was asked for a way.
+    /// Records an indirect ping response. Returns false if it belongs to no detour search.
     pub fn found_way(&mut self, id: u64, from: u64, number: u64, finding: Finding) -> bool {
         let Some(seeking) = self.process(id).seeking.get_mut(&number) else {
             return false;

@@ -1,5 +1,5 @@
-//! Who watches a run: every fact goes to every invariant, and what a run met is counted, so that one that
-//! met nothing is not taken for a proof.
+//! Observes a run: passes every fact to every invariant and counts coverage. The counts expose runs
+//! that pass only because they exercised nothing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,31 +21,31 @@ use crate::world::World;
 /// A packet that a node sends to a subscriber.
 #[derive(Clone, Copy, Debug)]
 pub struct Packet<'a> {
-    /// Who sends.
+    /// The sending node.
     pub node: u64,
-    /// To whom.
+    /// The receiving participant.
     pub subscriber: &'a ParticipantSid,
     /// Subscriber's epoch, as the sender knows it.
     pub own_epoch: Option<Epoch>,
-    /// Track.
+    /// The track that the packet belongs to.
     pub track: &'a TrackSid,
     /// Publisher's epoch.
     pub epoch: Epoch,
-    /// Its number.
+    /// Sequence number of the packet.
     pub number: u64,
 }
 
-/// Something that happened. Whose field is not explained means what it is called.
+/// An observation that the simulator reports to the invariants.
 #[derive(Clone, Copy, Debug)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Fact<'a> {
     /// A process started.
     Started { node: u64, boot: BootId },
     /// A process ended.
     Ended { node: u64, boot: BootId },
-    /// A replica leads.
+    /// A replica became the leader.
     Elected { node: u64, term: u64 },
-    /// A leader takes an entry for committed.
+    /// A leader committed an entry.
     Committed { node: u64, entry: &'a Arc<Logged> },
     /// A replica applied an entry; sometimes with the hash of its state.
     Applied {
@@ -59,34 +59,35 @@ pub enum Fact<'a> {
         index: u64,
         state: &'a State,
     },
-    /// Whoever proposed a change has its answer.
+    /// A proposal was acknowledged to its proposer.
     Acknowledged {
         node: u64,
         request: RequestId,
         index: u64,
     },
-    /// Two ids of one wish.
+    /// Two request ids denote the same logical request.
     SameAs {
         request: RequestId,
         other: RequestId,
     },
-    /// A linearizable read ended with this much applied; `floor` was acknowledged before it began.
+    /// A linearizable read completed at index `applied`. Index `floor` was acknowledged before it
+    /// began.
     Read { node: u64, applied: u64, floor: u64 },
-    /// A node passed a change on.
+    /// A node's change feed dispatched a change.
     Fed {
         node: u64,
         boot: BootId,
         change: &'a Arc<Change>,
     },
-    /// A node began anew from a state.
+    /// A node's change feed restarted from a full state.
     FedAnew {
         node: u64,
         boot: BootId,
         state: &'a State,
     },
-    /// A node may send again.
+    /// A node acquired its lease.
     LeaseHeld { node: u64, boot: BootId },
-    /// A verdict is in the log: was the process alive, could it send?
+    /// The log declared a node lost. Records whether its process was alive and held its lease.
     Condemned {
         node: u64,
         cause: LossCause,
@@ -99,7 +100,7 @@ pub enum Fact<'a> {
         sid: &'a ParticipantSid,
         epoch: Epoch,
     },
-    /// A node relays.
+    /// A node relayed a packet to another node.
     Relayed {
         from: u64,
         to: u64,
@@ -107,37 +108,38 @@ pub enum Fact<'a> {
     },
     /// A node sends a packet to a subscriber.
     Sent(&'a Packet<'a>),
-    /// A client is in.
+    /// A client received a join response.
     Joined {
         client: usize,
         sid: &'a ParticipantSid,
         instead_of: Option<&'a ParticipantSid>,
     },
-    /// A client has its session back.
+    /// A client resumed its session.
     Resumed {
         client: usize,
         node: u64,
         sid: &'a ParticipantSid,
     },
-    /// A client is told to join anew.
+    /// The server asked a client to rejoin.
     ToldToRejoin {
         client: usize,
         sid: &'a ParticipantSid,
         unwell_since: Option<Time>,
     },
-    /// A client is shown that somebody left.
+    /// A client was notified that another participant left.
     SeenLeaving {
         client: usize,
         sid: &'a ParticipantSid,
     },
-    /// The log says that somebody left whose client has not gone; how long it has been unwell.
+    /// The log removed a participant whose client still uses the session. Includes the length of
+    /// the client's outage, if any.
     LeftInLog {
         client: usize,
         sid: &'a ParticipantSid,
         reason: LeaveReason,
         unwell: Option<u64>,
     },
-    /// A client leaves of its own wish.
+    /// A client leaves voluntarily.
     Leaves {
         client: usize,
         sid: &'a ParticipantSid,
@@ -150,14 +152,14 @@ pub enum Fact<'a> {
         sid: &'a ParticipantSid,
         sequence: u32,
     },
-    /// A node takes a message that another one hands on.
+    /// A node received a data message from another node.
     TakesData {
         node: u64,
         from: u64,
         data: &'a flotilla_node::mesh::proto::Data,
     },
-    /// A client gets one; `last` is the one before of that sender; `away` for how long it was unwell last, if that
-    /// was a moment ago.
+    /// A client received a data message. `last` is the previous sequence number from that sender.
+    /// `away` is the length of the client's current or recent outage.
     Received {
         client: usize,
         own: &'a ParticipantSid,
@@ -166,42 +168,41 @@ pub enum Fact<'a> {
         last: Option<u32>,
         away: u64,
     },
-    /// A look at the whole, several times a second: for how long there has been a majority that can talk, and
-    /// nobody of it leads.
+    /// A periodic sample of how long a connected majority has had no leader, in microseconds.
     Watched { leaderless: u64 },
-    /// Everything is healed.
+    /// All faults were healed.
     Healed { at: Time },
 }
 
-/// What invariants may know beside facts.
+/// The cluster conditions that invariants get with each fact.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Scene {
-    /// Now.
+    /// Current virtual time.
     pub now: Time,
-    /// When a majority could last not decide.
+    /// The last time at which no quorum was available.
     pub last_without_quorum: Time,
-    /// When something was last wrong with nodes or ways.
+    /// The last time at which a voter or link was faulty.
     pub last_trouble: Time,
-    /// When a way between two nodes was last cut.
+    /// The last time at which a link between two nodes was down.
     pub last_cut: Option<Time>,
 }
 
 impl Scene {
-    /// Whether a majority could decide for all of this time.
+    /// Returns true if a quorum was available for the last `micros` microseconds.
     #[must_use]
     pub fn had_quorum_for(&self, micros: u64) -> bool {
         self.now - self.last_without_quorum >= micros
     }
 }
 
-/// An invariant does not hold.
+/// A violation of an invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// When.
+    /// Virtual time of the violation.
     pub at: Time,
-    /// Which.
+    /// Name of the invariant.
     pub invariant: &'static str,
-    /// How.
+    /// Description of the violation.
     pub text: String,
 }
 
@@ -212,9 +213,9 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What runs met.
+/// Counts of the events that runs exercised.
 #[derive(Clone, Debug, Default)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Coverage {
     pub joins: u64,
     pub resumes: u64,
@@ -247,18 +248,18 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// A fault began.
+    /// Counts an injected fault. `leads` is true if it hit a leader.
     pub fn fault(&mut self, kind: Kind, leads: bool) {
         *self.faults.entry(kind.name()).or_default() += 1;
         self.leaders_hit += u64::from(leads);
     }
 
-    /// An entry was applied somewhere.
+    /// Counts the commands of an entry that a replica applied.
     pub fn note(&mut self, _now: Time, advance: &Advance) {
         self.commands += advance.entry.commands.len() as u64;
     }
 
-    /// Adds another run's.
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         let Self {
             joins,
@@ -329,7 +330,7 @@ impl Coverage {
     }
 }
 
-/// Who watches.
+/// Checks the invariants and counts the coverage of a run.
 pub struct Witness {
     invariants: Vec<Box<dyn Invariant>>,
     violation: Option<Violation>,
@@ -337,14 +338,14 @@ pub struct Witness {
     led: Time,
     acknowledged: u64,
     applied: u64,
-    /// Facts are told as they come.
+    /// Whether facts are printed to standard error.
     pub tells: bool,
-    /// What was met.
+    /// Event counts so far.
     pub coverage: Coverage,
 }
 
 impl Witness {
-    /// With every invariant.
+    /// Creates an observer that checks all invariants.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -365,19 +366,19 @@ impl Witness {
         self.violation.clone()
     }
 
-    /// Highest place in the log of a change that somebody has an answer for.
+    /// Returns the highest log index acknowledged to any proposer.
     #[must_use]
     pub const fn acknowledged_index(&self) -> u64 {
         self.acknowledged
     }
 
-    /// Whether this is the first time that a place in the log is applied anywhere.
+    /// Returns true if no replica has applied `index` before.
     #[must_use]
     pub const fn is_first(&self, index: u64) -> bool {
         index > self.applied
     }
 
-    /// Whether a majority can decide, and whether nothing is wrong at all.
+    /// Records whether a quorum is available and whether all voters and links are healthy.
     pub fn quorum(&mut self, now: Time, can: bool, well: bool) {
         if !can {
             self.scene.last_without_quorum = now;
@@ -387,7 +388,7 @@ impl Witness {
         }
     }
 
-    /// Whether nobody leads who could; for how long that has been so.
+    /// Records whether a connected majority lacks a leader. Returns for how long, in microseconds.
     pub fn leaderless(&mut self, now: Time, is_so: bool) -> u64 {
         if !is_so {
             self.led = now;
@@ -395,12 +396,12 @@ impl Witness {
         now - self.led
     }
 
-    /// A way between two nodes is cut at present.
+    /// Records that a link between two nodes is currently cut.
     pub const fn cut(&mut self, now: Time) {
         self.scene.last_cut = Some(now);
     }
 
-    /// Takes a fact.
+    /// Counts a fact and checks it against all invariants.
     pub fn see(&mut self, now: Time, fact: &Fact<'_>) {
         self.scene.now = now;
         if self.tells
@@ -459,7 +460,7 @@ impl Witness {
         }
     }
 
-    /// The run is over: what has to hold in the end.
+    /// Runs the final checks and returns the first violation.
     pub fn end(&mut self, world: &World) -> Option<Violation> {
         for invariant in &mut self.invariants {
             if let Err(text) = invariant.end(world) {

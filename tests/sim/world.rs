@@ -1,4 +1,4 @@
-//! A whole cluster with its clients and its network on one queue of events.
+//! The event loop that simulates a cluster, its clients and its network.
 //!
 //! ```text
 //! queue ─ World::step ─┬─ node ticks, feeds, sessions ─ consensus.rs, detect.rs, links.rs, sessions.rs
@@ -7,7 +7,7 @@
 //!                      └─ faults ─ faults.rs
 //!                 facts ─► witness.rs ─► invariants/*
 //! ```
-//! Single-threaded. All chance comes from the seed; nothing reads a clock.
+//! The loop is single-threaded. All randomness comes from the seed, and nothing reads a real clock.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -25,43 +25,43 @@ use crate::rng::Rng;
 use crate::time::{Base, Time, ms};
 use crate::witness::{Fact, Violation, Witness};
 
-/// Something that happens at a moment.
+/// An event in the simulator's queue.
 #[derive(Debug)]
 pub enum What {
-    /// A node's timers.
+    /// A node's periodic tick.
     Tick(u64, BootId),
-    /// A node's disk is done up to a place.
+    /// A node's disk has synced the log up to this index.
     Synced(u64, BootId, u64),
-    /// A node follows its feed.
+    /// A node dispatches the next item of its change feed.
     Feed(u64, BootId),
-    /// A node runs sessions that have something to do.
+    /// A node's sessions process their queued inputs.
     Sessions(u64, BootId),
-    /// A node's engine says something to a session.
+    /// A node's media engine delivers an event to a session.
     Engine(u64, BootId, u64, Box<media::Event>),
-    /// A node's engine tries to reach a client.
+    /// A node's media engine sends a connectivity check.
     Check(u64, BootId, u64),
     /// A message arrives.
     Arrive(End, End, Option<u64>, Time, Box<Message>),
-    /// A message arrives by way of another node.
+    /// A message arrives through a transit node.
     Carried(End, u64, End, Box<Message>),
-    /// A held stream goes on.
+    /// A previously stalled stream delivers its backlog.
     Flush(Lane),
     /// A client's timer.
     Client(usize, Timer),
-    /// The plan's fault of this number begins.
+    /// The plan's fault with this index begins.
     Fault(usize),
-    /// It ends.
+    /// The plan's fault with this index ends.
     Undo(usize),
-    /// Between its beginning and its end it changes sides.
+    /// A flapping fault switches on or off.
     Flap(usize, bool),
     /// A node's process starts.
     Start(u64),
-    /// Everything is healed.
+    /// All faults are healed.
     Heal,
 }
 
 impl What {
-    /// The node that has to run for it.
+    /// Returns the node that handles this event. The event is deferred while that node is paused.
     const fn node(&self) -> Option<u64> {
         match self {
             Self::Tick(node, _)
@@ -131,13 +131,13 @@ impl Ord for Queued {
     }
 }
 
-/// A run under way.
+/// The whole state of a running simulation.
 pub struct World {
-    /// Now.
+    /// Current virtual time.
     pub now: Time,
-    /// Where instants count from.
+    /// The `Instant` at which virtual time is zero.
     pub base: Base,
-    /// Chance.
+    /// The seeded random number generator.
     pub rng: Rng,
     /// The network.
     pub net: Net,
@@ -145,29 +145,29 @@ pub struct World {
     pub nodes: BTreeMap<u64, Node>,
     /// Clients.
     pub clients: Vec<Client>,
-    /// Who watches.
+    /// Checks invariants and counts coverage.
     pub witness: Witness,
     /// The plan.
     pub plan: Plan,
     /// The bug that is planted.
     pub bug: Option<Bug>,
-    /// Everything has been healed.
+    /// Whether the fault phase has ended.
     pub healed: bool,
-    /// Processes started so far; also the next start's number.
+    /// Number of process starts, used to allocate boot ids.
     pub boots: u64,
-    /// Signal connections so far.
+    /// Number of signal connections opened, used to allocate their ids.
     pub connections: u64,
     queue: BinaryHeap<Reverse<Queued>>,
     serial: u64,
     trace: u64,
-    /// Hash of the states in the end.
+    /// Hash of the replicas' final states.
     pub trace_end: u64,
-    /// What faults have done, to be undone.
+    /// The action that reverts each active fault, by index in the plan.
     pub undo: BTreeMap<usize, crate::faults::Undo>,
 }
 
 impl World {
-    /// The cluster of a plan, before anything has happened.
+    /// Creates the plan's cluster and schedules its initial events.
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         let mut world = Self {
@@ -219,7 +219,7 @@ impl World {
         self.at(heal, What::Heal);
     }
 
-    /// Lets something happen later.
+    /// Schedules an event at a virtual time.
     pub fn at(&mut self, at: Time, what: What) {
         self.serial += 1;
         self.queue.push(Reverse(Queued {
@@ -229,25 +229,25 @@ impl World {
         }));
     }
 
-    /// Lets something happen after so many microseconds.
+    /// Schedules an event after `micros` microseconds.
     pub fn after(&mut self, micros: u64, what: What) {
         self.at(self.now + micros, what);
     }
 
-    /// A hash of everything that happened so far.
+    /// Returns the hash of all events so far.
     #[must_use]
     pub const fn trace(&self) -> u64 {
         self.trace
     }
 
-    /// Adds to the hash of what happened.
+    /// Mixes a value into the trace hash.
     pub fn mark(&mut self, value: u64) {
         self.trace = (self.trace ^ value)
             .wrapping_mul(0x0000_0100_0000_01b3)
             .rotate_left(5);
     }
 
-    /// Runs to a moment, or to the first violation.
+    /// Runs until `end` or the first violation.
     pub fn run_until(&mut self, end: Time) -> Result<(), Violation> {
         while let Some(Reverse(next)) = self.queue.peek()
             && next.at <= end
@@ -307,7 +307,7 @@ impl World {
         }
     }
 
-    /// Runs something at a node if this start of its process is still there.
+    /// Calls `act` if the node's process still has this boot id.
     fn with(&mut self, node: u64, boot: BootId, act: impl FnOnce(&mut Self)) {
         let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
         if process.is_some_and(|process| process.boot == boot) {
@@ -315,7 +315,7 @@ impl World {
         }
     }
 
-    /// Sends what may be lost.
+    /// Sends a message unreliably.
     pub fn datagram(&mut self, from: End, to: End, message: Message) {
         if let Some(via) = self.by_way_of(from, to, &message) {
             self.carry(from, via, to, message);
@@ -327,7 +327,7 @@ impl World {
         }
     }
 
-    /// Sends in order.
+    /// Sends a message on a reliable, ordered stream.
     pub fn stream(&mut self, from: End, to: End, lane: u64, message: Message) {
         if let Some(via) = self.by_way_of(from, to, &message) {
             self.carry(from, via, to, message);
@@ -339,7 +339,7 @@ impl World {
         self.at(at, arrives);
     }
 
-    /// Streams that are free again go on after a while.
+    /// Schedules a flush of each stream that is no longer stalled, after a retransmission delay.
     pub fn free_streams(&mut self) {
         for lane in self.net.freed(self.now) {
             let wait = self.rng.range(ms(5), ms(300));
@@ -354,7 +354,8 @@ impl World {
                 None => return,
             },
             None if self.net.is_cut(from, to) => return,
-            // Consensus goes over TCP, too; what is late is sent anew there.
+            // Raft uses TCP, so a cut in the reverse direction blocks it too. Raft retries the
+            // dropped message.
             None if matches!(message, Message::Raft(_))
                 && self.net.is_stalled(self.now, from, to) =>
             {
@@ -368,12 +369,12 @@ impl World {
         }
     }
 
-    /// Something happened that invariants may want to know.
+    /// Reports a fact to the invariants.
     pub fn fact(&mut self, fact: &Fact<'_>) {
         self.witness.see(self.now, fact);
     }
 
-    /// A hash of a text, for the trace.
+    /// Mixes a string into the trace hash.
     pub fn mark_text(&mut self, text: &str) {
         self.mark(fnv1a(text.as_bytes()));
     }

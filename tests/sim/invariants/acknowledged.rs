@@ -1,4 +1,4 @@
-//! I2: what was acknowledged is in the log and stays there, also after every machine has lost its power.
+//! I2: an acknowledged command stays in the log, even if every machine loses power.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::time::{Time, secs};
 use crate::witness::{Fact, Scene};
 use crate::world::World;
 
-/// Answers given, and what was applied.
+/// Checks that every acknowledged request is applied on all nodes.
 #[derive(Default)]
 pub struct Kept {
     acknowledged: BTreeMap<RequestId, (u64, u64, Time)>,
@@ -55,7 +55,7 @@ impl Invariant for Kept {
                 self.lost.insert(*request);
             } else if *index > least && world.now - *at > secs(2) {
                 return Err(format!(
-                    "what node {node} acknowledged at entry {index} is not everywhere: a node has {least}"
+                    "node {node} acknowledged entry {index}, but a node has applied only {least}"
                 ));
             }
         }

@@ -1,5 +1,5 @@
-//! I12: within a bound after everything is healed there is a leader, every node has the whole log, every
-//! client that wants to be in is, and hears whom it wants to hear.
+//! I12: the cluster converges within a bounded time after all faults heal. It has one leader, and
+//! every node has the whole log. Every client is connected and receives its subscribed tracks.
 
 use flotilla_model::placement::is_subscribed;
 
@@ -8,12 +8,12 @@ use crate::time::{Time, secs};
 use crate::witness::{Fact, Scene};
 use crate::world::World;
 
-/// A track that is published is heard at least so often.
+/// Maximum age of the last packet of a subscribed track.
 const HEARD: u64 = secs(4);
-/// Who has been in for less is still settling.
+/// Time that a client must have been connected before its media is checked.
 const SETTLED: u64 = secs(6);
 
-/// When all was healed, and what was acknowledged after.
+/// Checks that the cluster accepts writes and serves all clients after the faults heal.
 #[derive(Default)]
 pub struct Reached {
     healed: Option<Time>,
@@ -36,11 +36,11 @@ impl Invariant for Reached {
 
     fn end(&mut self, world: &World) -> Result<(), String> {
         if self.wrote.is_none() {
-            return Err("nothing could be written after the healing".to_owned());
+            return Err("no write was acknowledged after the faults healed".to_owned());
         }
         let present = || world.nodes.values().filter(|node| !node.removed);
         if present().filter(|node| node.replica.leads()).count() != 1 {
-            return Err("there is not one leader".to_owned());
+            return Err("expected exactly one leader".to_owned());
         }
         let newest = present()
             .map(|node| node.replica.applied())
@@ -58,7 +58,7 @@ impl Invariant for Reached {
                 let process = node.process.as_ref();
                 let way = process.map(|process| (process.returning, process.reads.len()));
                 return Err(format!(
-                    "node {} does not serve: it follows {:?}, way back and reads: {way:?}",
+                    "node {} does not serve: it follows {:?}, lease recovery and pending reads: {way:?}",
                     node.id,
                     node.replica.leader()
                 ));
@@ -74,7 +74,7 @@ impl Invariant for Reached {
                 let unwell = client.unwell_since.map_or(0, |since| world.now - since);
                 if unwell > secs(20) {
                     return Err(format!(
-                        "client {} is not in: {:?}",
+                        "client {} is not connected: {:?}",
                         client.number, client.phase
                     ));
                 }
@@ -90,7 +90,7 @@ impl Invariant for Reached {
             });
             let (Some(room), Some(me)) = (room, me) else {
                 return Err(format!(
-                    "client {} is in, but not in the log",
+                    "client {} is connected, but not in the log",
                     client.number
                 ));
             };
@@ -117,7 +117,7 @@ impl Invariant for Reached {
                 let heard = client.heard.get(&track.sid);
                 if heard.is_none_or(|heard| world.now - *heard > HEARD) {
                     return Err(format!(
-                        "client {} does not hear {} of {}",
+                        "client {} does not receive {} of {}",
                         client.number, track.sid, publisher.sid
                     ));
                 }

@@ -1,12 +1,12 @@
-//! I11: numbered messages of a sender reach everybody who was there, without a gap and in order, whatever
-//! becomes of homes on the way.
+//! I11: reliable data messages reach every participant in order and without gaps, across takeovers.
 //!
-//! Four limits of the promise are left out:
+//! The guarantee has four limits, which the check allows:
 //!
-//! - Nodes keep messages for twenty seconds for clients that are away.
-//! - A former home that slept may hand on a message late, to a client that has just joined.
-//! - A way between nodes that was cut until a moment ago can leave a gap.
-//! - A message is gone with the processes of all nodes that had it: two at least, or one if no majority ran when it was sent.
+//! - Nodes buffer messages for a disconnected client for only twenty seconds.
+//! - A previous home that was paused may deliver an old message to a client that has just joined.
+//! - A recently cut link between nodes can cause a gap.
+//! - A message is lost if all nodes that hold it crash. That takes two nodes, or one if there was
+//!   no quorum when it was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,33 +19,33 @@ use crate::time::{Time, ms, secs};
 use crate::witness::{Fact, Scene};
 use crate::world::World;
 
-/// Whoever joined so recently may get something older first.
+/// Time after a join during which a client may receive messages from before the join.
 const JOINED: u64 = secs(5);
-/// For so long messages are kept for those who move, and somewhat longer they are on their way.
+/// Retention time of the replay buffer, plus a margin for messages in flight.
 const KEPT: u64 = secs(25);
 
-/// A majority that was seen so long ago may have ended.
+/// Maximum age of the last quorum sample. The quorum may have been lost since that sample.
 const SEEN: u64 = ms(500);
 
-/// Looks at what clients get.
+/// Checks the sequence numbers that clients receive.
 #[derive(Default)]
 pub struct ExactlyOnce {
     joined: BTreeMap<ParticipantSid, Time>,
-    /// The state that first had each participant.
+    /// The revision at which each participant joined.
     listed: BTreeMap<ParticipantSid, Revision>,
     homes: BTreeMap<ParticipantSid, u64>,
     messages: BTreeMap<(ParticipantSid, u32), Copies>,
 }
 
-/// Who has a message.
+/// The replication state of one data message.
 #[derive(Default)]
 struct Copies {
-    /// Nodes whose processes have had it since they started.
+    /// Nodes whose current process has received the message.
     holders: BTreeSet<u64>,
-    /// It was on as many nodes as can be expected.
+    /// Whether the message reached two nodes, or was sent without a quorum.
     enough: bool,
     sent: Time,
-    /// The state of the sender's home when it sent the message to other nodes.
+    /// The revision at the sender's home when it sent the message to other nodes.
     revision: Revision,
 }
 
@@ -93,7 +93,8 @@ impl ExactlyOnce {
                     copies.revision = Revision(data.revision);
                 }
             }
-            // What was sent to a home that had gone is not with its next process either.
+            // A restarted process also lacks the messages that were sent to its node while it was
+            // down.
             Fact::Ended { node, .. } | Fact::Started { node, .. } => {
                 for copies in self.messages.values_mut() {
                     copies.holders.remove(node);
@@ -103,7 +104,8 @@ impl ExactlyOnce {
         }
     }
 
-    /// Whether a message need not come: all who had it are gone, or it was sent before the receiver joined.
+    /// Returns true if a message may be missing: all its holders crashed, or it predates the
+    /// receiver's join.
     fn is_excused(&self, own: &ParticipantSid, sender: &ParticipantSid, sequence: u32) -> bool {
         let Some(copies) = self.messages.get(&(sender.clone(), sequence)) else {
             return false;
@@ -153,7 +155,8 @@ impl Invariant for ExactlyOnce {
             .get(*own)
             .is_none_or(|at| scene.now - *at < JOINED);
         let was_cut = scene.last_cut.is_some_and(|at| scene.now - at < KEPT);
-        // It may have been told of less than it was away: its client looks several times a second.
+        // Less than the 20 s retention time, because clients detect an outage only at their next
+        // tick.
         let was_away = *away >= secs(18);
         let (is_first, last) = (last.is_none(), last.unwrap_or(0));
         let is_lost = |missing| {

@@ -1,15 +1,15 @@
-//! I14: voters that can talk to each other find a leader, however far apart they are (Raft §9.3: that is what
-//! randomized timeouts are for).
+//! I14: a connected majority elects a leader, even with high latency. Randomized election timeouts
+//! ensure this (Raft §9.3).
 
 use super::Invariant;
 use crate::time::secs;
 use crate::witness::{Fact, Scene};
 
-/// So long it may take: two dozen rounds of the longest timeout, of which every second one ends well where each
-/// message takes a third of the time by which timeouts differ.
+/// Maximum time without a leader: about 24 rounds of the longest election timeout. Half of the
+/// rounds succeed if the one-way delay is a third of the timeout range.
 const MOST: u64 = secs(15);
 
-/// Looks at the whole.
+/// Checks how long a connected majority stays without a leader.
 #[derive(Default)]
 pub struct Ends;
 
@@ -21,7 +21,7 @@ impl Invariant for Ends {
     fn see(&mut self, _scene: &Scene, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Watched { leaderless } if *leaderless > MOST => Err(format!(
-                "nobody leads for {} ms, and a majority could talk",
+                "no leader for {} ms despite a connected majority",
                 leaderless / 1000
             )),
             _ => Ok(()),

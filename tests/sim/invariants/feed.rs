@@ -1,4 +1,4 @@
-//! I7: a node passes every change on, once and in order, or begins anew from a whole state.
+//! I7: a node's change feed delivers every change once and in order, or restarts from a full state.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use flotilla_model::id::BootId;
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// Last revisions passed on.
+/// Tracks the last revision that each process dispatched.
 #[derive(Default)]
 pub struct Whole(BTreeMap<(u64, BootId), u64>);
 
@@ -32,7 +32,7 @@ impl Invariant for Whole {
                 let last = self.0.entry((*node, *boot)).or_default();
                 if change.revision.0 != *last + 1 {
                     return Err(format!(
-                        "node {node} passed on revision {} after {last}",
+                        "node {node} dispatched revision {} after {last}",
                         change.revision
                     ));
                 }

@@ -1,5 +1,5 @@
-//! I5: towards a subscriber, no packet of an older home follows one of a newer home, neither of the
-//! publisher's homes nor of its own.
+//! I5: the epochs of packets sent to a subscriber never decrease. This applies to both the
+//! publisher's epoch and the subscriber's epoch.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use flotilla_model::id::{Epoch, ParticipantSid, TrackSid};
 use super::Invariant;
 use crate::witness::{Fact, Packet, Scene};
 
-/// Highest epochs that were sent.
+/// Tracks the highest epochs sent to each subscriber.
 #[derive(Default)]
 pub struct Order {
     own: BTreeMap<ParticipantSid, (Epoch, u64)>,

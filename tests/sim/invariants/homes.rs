@@ -1,11 +1,11 @@
-//! Homes spread: in the end nobody is at home at a node that does not serve, and everybody's home has the
+//! At the end of a run, every participant's home is a live node that runs the participant's
 //! session. Source: `flotilla_model::placement`.
 
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 use crate::world::World;
 
-/// Compares in the end.
+/// Checks each participant's home at the end of the run.
 #[derive(Default)]
 pub struct Spread;
 
@@ -32,7 +32,7 @@ impl Invariant for Spread {
                 let record = state.nodes.get(&home);
                 if record.is_none_or(|record| record.state.is_lost()) {
                     return Err(format!(
-                        "{} is at home at node {home}, which is lost",
+                        "{} has the lost node {home} as its home",
                         participant.sid
                     ));
                 }

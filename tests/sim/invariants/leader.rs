@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// The leaders seen.
+/// Tracks the leader of each term.
 #[derive(Default)]
 pub struct One(BTreeMap<u64, u64>);
 

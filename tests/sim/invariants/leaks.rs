@@ -1,5 +1,5 @@
-//! I14: nothing is left of what has gone: sessions, peers, proposals, reads, claims and kept parts are those
-//! of the people who are there.
+//! I14: departed participants and timed-out requests leak no sessions, peers, checkpoints,
+//! proposals, reads or mesh frames.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::time::{ms, secs};
 use crate::witness::{Fact, Scene};
 use crate::world::World;
 
-/// Counts in the end.
+/// Counts each node's resources at the end of the run.
 #[derive(Default)]
 pub struct None;
 
@@ -44,7 +44,7 @@ impl Invariant for None {
                 .count();
             if strays > 0 {
                 return Err(format!(
-                    "node {id} has {strays} sessions of people who are gone"
+                    "node {id} has {strays} sessions of departed participants"
                 ));
             }
             let peers = process.engine.peers.keys();
@@ -58,7 +58,7 @@ impl Invariant for None {
             }
             if process.checkpoints.checkpoint_count() > people.len() {
                 return Err(format!(
-                    "node {id} keeps parts of {} sessions, {} people are there",
+                    "node {id} stores {} checkpoints for {} participants",
                     process.checkpoints.checkpoint_count(),
                     people.len()
                 ));
@@ -76,7 +76,7 @@ impl Invariant for None {
                 .any(|read| read.deadline + ms(200) < world.now);
             if old || reads {
                 return Err(format!(
-                    "node {id} has proposals or reads whose time is over"
+                    "node {id} has proposals or reads past their deadline"
                 ));
             }
             let kept: usize = process.links.values().map(|link| link.kept.len()).sum();

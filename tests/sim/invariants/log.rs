@@ -1,5 +1,4 @@
-//! I2 (log): what a leader took for committed, and what a replica applied, is never anything else later.
-//! Source: Raft §5.4, "Leader Completeness".
+//! I2 (log): a committed or applied entry never changes. Source: Raft §5.4, "Leader Completeness".
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use super::Invariant;
 use crate::raft::Logged;
 use crate::witness::{Fact, Scene};
 
-/// The entries seen.
+/// Tracks the first entry committed or applied at each log index.
 #[derive(Default)]
 pub struct Stays(BTreeMap<u64, (u64, u64, Arc<Logged>)>);
 

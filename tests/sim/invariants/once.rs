@@ -1,4 +1,4 @@
-//! I3: a wish has its effect once, however often it is proposed.
+//! I3: a request takes effect once, however often it is proposed.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use flotilla_model::id::RequestId;
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// Effects seen, by request.
+/// Tracks the log index at which each request took effect.
 #[derive(Default)]
 pub struct Applied {
     effects: BTreeMap<RequestId, u64>,

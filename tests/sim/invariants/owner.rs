@@ -1,4 +1,5 @@
-//! I4: a room's epochs do not fall and each participant's rise: each names one owner.
+//! I4: a room's epochs never decrease, and a participant's epochs strictly increase. Each epoch
+//! therefore identifies one owner.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use flotilla_model::id::{Epoch, ParticipantSid, RoomName};
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// Highest epochs.
+/// Tracks the highest epoch of each room and participant.
 #[derive(Default)]
 pub struct One {
     rooms: BTreeMap<RoomName, Epoch>,

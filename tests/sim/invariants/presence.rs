@@ -1,5 +1,5 @@
-//! I2, I15: nobody is given up who is well, or has been unwell for less than clients get; and nobody is
-//! shown as gone who has not left in the log.
+//! I2, I15: the cluster never drops a participant that is connected or within its grace period.
+//! Clients see a participant leave only after the log records the departure.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,10 @@ use super::Invariant;
 use crate::time::secs;
 use crate::witness::{Fact, Scene};
 
-/// Least time that a client has to come back: a session without media is kept for five seconds.
+/// Minimum grace period for a disconnected client. A session without media lasts five seconds.
 const LEAST: u64 = secs(4);
 
-/// Who left.
+/// Checks that each departure is justified.
 #[derive(Default)]
 pub struct True {
     left: BTreeSet<ParticipantSid>,
@@ -61,13 +61,13 @@ impl Invariant for True {
                 if !is_wish && too_soon && !self.willing.contains(*sid) {
                     let unwell = unwell.unwrap_or(0) / 1000;
                     return Err(format!(
-                        "client {client} was given up ({reason:?}), unwell for {unwell} ms"
+                        "client {client} was dropped ({reason:?}) after an outage of {unwell} ms"
                     ));
                 }
             }
             Fact::SeenLeaving { client, sid } if !self.left.contains(*sid) => {
                 return Err(format!(
-                    "client {client} sees {sid} leave, who has not left"
+                    "client {client} sees {sid} leave, but the log has no such departure"
                 ));
             }
             _ => {}

@@ -1,9 +1,9 @@
-//! I1, I15: a linearizable read has everything that was acknowledged anywhere before it began.
+//! I1, I15: a linearizable read sees every write that was acknowledged before the read began.
 
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// Looks at reads.
+/// Checks that no linearizable read is stale.
 #[derive(Default)]
 pub struct Fresh;
 

@@ -1,5 +1,5 @@
-//! Relays: a track goes from node to node exactly where the log has a route, once, and no longer than
-//! somebody behind it wants it. Source: `flotilla_model::placement`.
+//! Nodes relay a track exactly along the routes in the replicated state, and only while it has
+//! remote subscribers. Source: `flotilla_model::placement`.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,8 @@ use super::Invariant;
 use crate::witness::{Fact, Scene};
 use crate::world::World;
 
-/// Compares in the end; on the way [`super::fence`] looks at what is sent.
+/// Compares relays with routes at the end of the run. [`super::fence`] checks packets during the
+/// run.
 #[derive(Default)]
 pub struct Needed;
 
@@ -54,7 +55,7 @@ impl Invariant for Needed {
             if sends != outgoing {
                 let (sends, wanted) = (sends.len(), outgoing.len());
                 return Err(format!(
-                    "node {} relays {sends} tracks, {wanted} are wanted",
+                    "node {} relays {sends} tracks, expected {wanted}",
                     node.id
                 ));
             }
@@ -65,7 +66,7 @@ impl Invariant for Needed {
                 .collect();
             if !incoming.is_subset(&expects) {
                 return Err(format!(
-                    "node {} does not expect every track that it is to get",
+                    "node {} lacks an incoming relay for a routed track",
                     node.id
                 ));
             }

@@ -1,6 +1,5 @@
-//! I8: once a token is revoked in the log, no join with it is let in, by whichever leader and after
-//! whatever restart; and nothing is sent to or for whoever was removed, except for what nodes cannot know
-//! yet.
+//! I8: no join succeeds with a revoked token, even after a leader change or restart. Nodes stop
+//! sending to a removed participant within a bounded time.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +11,10 @@ use super::Invariant;
 use crate::time::{Time, secs};
 use crate::witness::{Fact, Packet, Scene};
 
-/// A node out of touch with the leader alone goes on for so long.
+/// Maximum time that a node keeps serving when only its link to the leader is cut.
 const KNOWN_AFTER: u64 = secs(13);
 
-/// Revocations and removals.
+/// Checks joins against revocations, and sent packets against departures.
 #[derive(Default)]
 pub struct Holds {
     revoked: BTreeMap<(RoomName, Identity), UnixMillis>,
@@ -88,7 +87,7 @@ impl Invariant for Holds {
                 node, subscriber, ..
             }) => match self.removed.get(*subscriber) {
                 Some(since) if scene.now - *since > KNOWN_AFTER => Err(format!(
-                    "node {node} sends to {subscriber}, who left {} s ago",
+                    "node {node} sends to {subscriber}, which left {} s ago",
                     (scene.now - *since) / 1_000_000
                 )),
                 _ => Ok(()),

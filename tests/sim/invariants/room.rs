@@ -1,4 +1,4 @@
-//! I16: a name has one room at a time, and no room is closed over people who have not left. Source:
+//! I16: at most one room per name is open, and no room closes while it has participants. Source:
 //! LiveKit #4316, #3317.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use flotilla_model::id::{ParticipantSid, RoomName, RoomSid};
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// Open rooms and who is in them.
+/// Tracks open rooms and their participants.
 #[derive(Default)]
 pub struct One {
     open: BTreeMap<RoomName, (RoomSid, BTreeSet<ParticipantSid>)>,
@@ -52,16 +52,16 @@ impl Invariant for One {
                         if let Some((_, people)) = self.open.get_mut(room) {
                             people.remove(&participant.sid);
                         }
-                        // Nobody in these runs deletes rooms.
+                        // The simulated workload never deletes rooms.
                         if matches!(command, Command::DeleteRoom { .. }) {
-                            return Err(format!("{room} is closed over {}", participant.sid));
+                            return Err(format!("{room} was closed with participant {}", participant.sid));
                         }
                     }
                     RoomEvent::Closed(_) => {
                         if let Some((_, people)) = self.open.remove(room)
                             && !people.is_empty()
                         {
-                            return Err(format!("{room} is closed over {} people", people.len()));
+                            return Err(format!("{room} was closed with {} participants", people.len()));
                         }
                     }
                     _ => {}

@@ -1,4 +1,4 @@
-//! I4: under each epoch one start of one node serves a participant.
+//! I4: at most one node serves a participant in each epoch.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use flotilla_model::id::{Epoch, ParticipantSid};
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// Who served whom.
+/// Tracks the node that served each participant in each epoch.
 #[derive(Default)]
 pub struct One(BTreeMap<(ParticipantSid, Epoch), u64>);
 

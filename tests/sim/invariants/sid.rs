@@ -1,5 +1,5 @@
-//! Sids are stable: a client that resumes gets its own session back, and is told to join anew only if it
-//! was away for long, or there was nobody to decide.
+//! A client that resumes keeps its sid. The server requests a rejoin only after a long outage or a
+//! loss of quorum.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +10,13 @@ use super::Invariant;
 use crate::time::secs;
 use crate::witness::{Fact, Scene};
 
-/// So long a majority must have been able to decide.
+/// Time for which a quorum must have been available before this invariant applies.
 const DECIDED: u64 = secs(25);
-/// A client that was away for less must get its session back.
+/// A resume must succeed after an outage shorter than this.
 const AWAY: u64 = secs(15);
 
-/// Who left: whether rightly is for [`super::presence`] to say.
+/// Checks that resumes keep their sid. Exempts departed participants, which [`super::presence`]
+/// checks.
 #[derive(Default)]
 pub struct Stable(BTreeSet<ParticipantSid>);
 
@@ -51,7 +52,7 @@ impl Invariant for Stable {
                 let away = unwell_since.map_or(0, |since| scene.now - since);
                 if scene.had_quorum_for(DECIDED) && away < AWAY && !self.0.contains(*sid) {
                     return Err(format!(
-                        "client {client} ({sid}) is told to join anew after {} ms",
+                        "client {client} ({sid}) was asked to rejoin after {} ms",
                         away / 1000
                     ));
                 }

@@ -1,5 +1,5 @@
-//! I13: replicas that have applied equally much of the log have equal states. Source: the state machine is
-//! a function of the log (Raft §5.3, "State Machine Safety").
+//! I13: replicas with the same applied index have equal states. Source: Raft §5.3, "State Machine
+//! Safety".
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::Invariant;
 use crate::witness::{Fact, Scene};
 use crate::world::World;
 
-/// The hashes seen, by place in the log.
+/// Tracks the first state hash reported for each log index.
 #[derive(Default)]
 pub struct Equal(BTreeMap<u64, (u64, u64)>);
 
@@ -44,7 +44,7 @@ impl Invariant for Equal {
             let applied = node.replica.applied();
             let (first, seen) = *hashes.entry(applied).or_insert((node.id, hash));
             if seen != hash {
-                return Err(format!("nodes {first} and {} differ in the end", node.id));
+                return Err(format!("nodes {first} and {} have different final states", node.id));
             }
         }
         Ok(())

@@ -1,11 +1,11 @@
-//! I19: time in the log never falls, whatever leaders' clocks do.
+//! I19: log timestamps never decrease, even if the leaders' clocks jump.
 
 use flotilla_model::id::UnixMillis;
 
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// Newest time in the log.
+/// Tracks the latest timestamp in the log.
 #[derive(Default)]
 pub struct Rises {
     at: UnixMillis,
@@ -28,7 +28,7 @@ impl Invariant for Rises {
         self.seen = entry.index;
         if entry.at < self.at {
             return Err(format!(
-                "entry {} is of {}, after {}",
+                "entry {} has timestamp {}, below the previous {}",
                 entry.index, entry.at, self.at
             ));
         }

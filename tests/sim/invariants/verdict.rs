@@ -1,11 +1,12 @@
-//! I15: whoever is condemned has stopped sending by then, and a process that is taken for crashed is gone.
+//! I15: a node's lease expires before the log declares it lost. A process that is declared crashed
+//! has really exited.
 
 use flotilla_model::cluster::LossCause;
 
 use super::Invariant;
 use crate::witness::{Fact, Scene};
 
-/// Looks at verdicts.
+/// Compares each declared node loss with the node's true state.
 #[derive(Default)]
 pub struct Sound;
 
@@ -32,7 +33,7 @@ impl Invariant for Sound {
         }
         if *alive && *cause == LossCause::Crashed {
             return Err(format!(
-                "node {node} is taken for crashed while its process lives"
+                "node {node} was declared crashed while its process runs"
             ));
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Who leads: standing, voting, and reads that a leader answers once it knows that it still leads.
+//! Leader election and ReadIndex in the Raft model.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::rng::Rng;
 use crate::time::Time;
 
 impl Replica {
-    /// Stands for election at once: the leader's process has ended.
+    /// Starts an election immediately, because the process of leader `gone` has exited.
     pub fn campaign(&mut self, now: Time, gone: u64, rng: &mut Rng, out: &mut Vec<Out>) {
         if self.role != Role::Leader && self.members.voters.contains(&self.id) {
             self.gone = Some(gone);
@@ -64,7 +64,7 @@ impl Replica {
         self.beat = self.heard;
         self.follow_members();
         out.push(Out::Elected(self.term));
-        // Nothing of earlier terms is committed before something of this one is.
+        // Append a no-op: entries of earlier terms commit only with an entry of this term.
         let at = self.newest_at();
         self.write(at, Vec::new(), None, out);
     }
@@ -111,13 +111,13 @@ impl Replica {
         out.push(Out::Send(from, message));
     }
 
-    /// Asks how far the log certainly is; the answer comes as [`Out::ReadIndex`]. A follower asks the
-    /// leader, which the caller does.
+    /// Starts a ReadIndex round, which ends in [`Out::ReadIndex`]. Does nothing on a follower, so
+    /// the caller must send the request to the leader.
     pub fn read(&mut self, id: u64, asker: Option<u64>, now: Time, out: &mut Vec<Out>) {
         if self.role != Role::Leader {
             return;
         }
-        // Only once something of this term is committed does a leader know what is.
+        // A leader knows the commit index only after it has committed an entry in its term.
         let index = if self.term_at(self.commit) == Some(self.term) {
             self.commit
         } else {

@@ -1,4 +1,4 @@
-//! What a log holds and what replicas say to each other.
+//! Log entries, messages and outputs of the Raft model.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use flotilla_model::command::{Entry, Rejection, Reply};
 use flotilla_model::id::{RequestId, UnixMillis};
 use flotilla_raft::Change;
 
-/// Who decides and who listens.
+/// The membership of the Raft group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Members {
-    /// Decide.
+    /// Voting members.
     pub voters: BTreeSet<u64>,
-    /// Listen.
+    /// Non-voting members.
     pub learners: BTreeSet<u64>,
 }
 
@@ -21,137 +21,137 @@ pub struct Members {
 pub struct Logged {
     /// Term of the leader that wrote it.
     pub term: u64,
-    /// Its place.
+    /// Log index.
     pub index: u64,
     /// Leader's wall clock.
     pub at: UnixMillis,
-    /// Commands that share it.
+    /// The commands batched in this entry.
     pub commands: Vec<Entry>,
-    /// New members from here on.
+    /// The new membership, if this entry changes it.
     pub members: Option<Members>,
 }
 
-/// A state that takes the place of a log's beginning.
+/// A snapshot that replaces a prefix of the log.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// Place of the last entry in it.
+    /// Index of the last included entry.
     pub index: u64,
-    /// That entry's term.
+    /// Term of the last included entry.
     pub term: u64,
-    /// That entry's time.
+    /// Timestamp of the last included entry.
     pub at: UnixMillis,
-    /// Members as of then.
+    /// Membership at the last included entry.
     pub members: Members,
-    /// The product's own encoding.
+    /// The state in the production snapshot encoding.
     pub bytes: Arc<Vec<u8>>,
 }
 
-/// Between replicas.
+/// A message between replicas.
 #[derive(Clone, Debug)]
 pub enum RaftMessage {
-    /// Leader to everybody.
+    /// An AppendEntries request.
     Append {
         /// Leader's term.
         term: u64,
-        /// Place and term of the entry before.
+        /// Index and term of the preceding entry.
         prev: (u64, u64),
-        /// What follows.
+        /// The entries to append.
         entries: Vec<Arc<Logged>>,
-        /// Committed so far.
+        /// Leader's commit index.
         commit: u64,
-        /// Which heartbeat.
+        /// Heartbeat round, used to confirm leadership for reads.
         round: u64,
     },
-    /// The answer.
+    /// An AppendEntries response.
     Appended {
         /// Follower's term.
         term: u64,
-        /// The log fits.
+        /// Whether the follower's log contains the preceding entry.
         fits: bool,
-        /// Synced and equal up to here; where it does not fit, where to try.
+        /// The durable match index on success, or the index to retry from on a conflict.
         matched: u64,
-        /// Which heartbeat.
+        /// Heartbeat round of the request.
         round: u64,
     },
-    /// A candidate asks.
+    /// A RequestVote request.
     Vote {
-        /// Its term, or the one it would have.
+        /// Candidate's term, or its next term in a pre-vote.
         term: u64,
-        /// Place and term of its last entry.
+        /// Index and term of the candidate's last entry.
         last: (u64, u64),
-        /// Only asks whether it would be elected.
+        /// Whether this is a pre-vote.
         pre: bool,
-        /// The leader whose process has ended.
+        /// A leader known to have exited, whose leader lease the voters ignore.
         gone: Option<u64>,
     },
-    /// The answer.
+    /// A RequestVote response.
     Voted {
         /// Voter's term.
         term: u64,
-        /// Yes.
+        /// Whether the vote is granted.
         granted: bool,
-        /// To a [`RaftMessage::Vote`] with `pre`, of this term.
+        /// The proposed term, if this responds to a pre-vote.
         pre: Option<u64>,
     },
-    /// A whole state.
+    /// An InstallSnapshot request.
     Install {
         /// Leader's term.
         term: u64,
-        /// The state.
+        /// Leader's latest snapshot.
         snapshot: Snapshot,
     },
-    /// A follower passes proposals on.
+    /// Proposals that a follower forwards to the leader.
     Forward {
         /// The proposals.
         commands: Vec<Entry>,
     },
-    /// Not taken: whoever was asked does not lead.
+    /// Rejects forwarded proposals because their receiver is not the leader.
     NotLeader {
-        /// Which.
+        /// Ids of the rejected proposals.
         requests: Vec<RequestId>,
     },
-    /// A follower asks how far the log certainly is.
+    /// A follower's ReadIndex request.
     AskIndex {
-        /// Number of the question.
+        /// Request id.
         id: u64,
     },
-    /// The answer.
+    /// A ReadIndex response.
     Index {
-        /// Number of the question.
+        /// Request id.
         id: u64,
-        /// So far.
+        /// The index that the follower must apply before it reads.
         index: u64,
     },
 }
 
-/// For the world to do.
+/// An output of a replica, which the simulator handles.
 #[derive(Debug)]
 pub enum Out {
-    /// To another replica.
+    /// Sends a message to another replica.
     Send(u64, RaftMessage),
-    /// The disk is to sync up to this place; then [`super::Replica::synced`].
+    /// Syncs the log up to this index, then calls [`super::Replica::synced`].
     Sync(u64),
-    /// An entry was applied: its outcomes, and what changed.
+    /// An entry was applied.
     Applied(Box<Advance>),
-    /// A snapshot was installed: what led to it is not known here.
+    /// A snapshot replaced the state, so the change feed must restart.
     Replaced,
-    /// An answer to [`super::Replica::read`]: the log certainly has this much.
+    /// The result of [`super::Replica::read`]: request id and read index.
     ReadIndex(u64, u64),
-    /// This node leads.
+    /// This replica became the leader of the given term.
     Elected(u64),
-    /// An entry is committed as far as this leader knows.
+    /// This leader committed an entry.
     Committed(Arc<Logged>),
 }
 
 /// An applied entry.
 #[derive(Debug)]
 pub struct Advance {
-    /// Hash of the state after it, now and then.
+    /// Hash of the resulting state. Computed only for every 16th entry.
     pub hash: Option<u64>,
     /// The entry.
     pub entry: Arc<Logged>,
-    /// Per command.
+    /// The result of each command.
     pub outcomes: Vec<(RequestId, Result<Reply, Rejection>)>,
-    /// As the feed has them.
+    /// The change feed item of each command.
     pub changes: Vec<Arc<Change>>,
 }

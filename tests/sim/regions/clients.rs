@@ -1,4 +1,5 @@
-//! Clients that join, publish, write, move and leave, and the server API beside them.
+//! The multi-region workload: server API calls, and clients that join, publish, write, move and
+//! leave.
 
 use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate};
 use flotilla_model::event::RoomEvent;
@@ -9,7 +10,7 @@ use flotilla_model::participant::LeaveReason;
 use super::{CALM_FROM, Ms, Planet};
 
 pub(super) const COUNT: usize = 20;
-/// Fewer than there are clients, so that identities collide.
+/// Number of identities. It is below the number of clients, so that identities collide.
 const IDENTITIES: usize = 18;
 
 pub(super) struct Client {
@@ -21,18 +22,20 @@ pub(super) struct Client {
 
 pub(super) struct Session {
     pub(super) sid: ParticipantSid,
-    /// The region that serves it, or did so last.
+    /// The region that serves the session, or last served it.
     pub(super) region: usize,
     pub(super) is_connected: bool,
-    /// When it last connected or lost its connection.
+    /// Time of the last connect or disconnect.
     pub(super) since: Ms,
-    /// It came straight from a region that had served it for a while.
+    /// The previous region, if the client moved directly after more than three seconds there.
     pub(super) came_from: Option<usize>,
-    /// The highest term that it has had.
+    /// The highest term that the session has had.
     pub(super) term_max: u64,
-    /// Its region went on from an old copy, under a term that is not the highest.
+    /// Whether the region resumed the session from a stale record, without exceeding its highest
+    /// term.
     pub(super) is_outdated: bool,
-    /// As in the client's token. A region refuses a resume on an imported record with fewer.
+    /// Rejoin count in the client's token. A region refuses a resume on an imported record with a
+    /// lower count.
     rejoins: u8,
 }
 
@@ -73,7 +76,7 @@ impl Planet {
         }
     }
 
-    /// Some clients of a region lose their connections. Most come back soon, some never.
+    /// Disconnects a share of a region's clients. Most reconnect soon, and some never do.
     pub(super) fn disconnect(&mut self, region: usize, per_mille: u64) {
         for index in 0..COUNT {
             let client = &mut self.clients[index];
@@ -143,7 +146,7 @@ impl Planet {
         });
     }
 
-    /// Resumes in a region, or joins anew there under the old sid.
+    /// Resumes a client in region `at`, or rejoins there with the same sid.
     fn come_back(&mut self, index: usize, at: usize) {
         let Some(sid) = self.clients[index]
             .session
@@ -261,7 +264,7 @@ impl Planet {
         }
     }
 
-    /// A session tells its client to leave, or to resume.
+    /// Ends or resumes a client's session after its participant has left or moved.
     pub(super) fn tell_client(&mut self, at: usize, event: &RoomEvent) {
         let (RoomEvent::ParticipantLeft { participant, .. }
         | RoomEvent::ParticipantMoved { participant, .. }) = event

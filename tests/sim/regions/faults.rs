@@ -1,4 +1,4 @@
-//! What goes wrong with regions. Faults overlap, and all of them end with the calm.
+//! Fault injection for regions. Faults may overlap, and all end before the final fault-free phase.
 
 use flotilla_model::cluster::{LossCause, Node};
 use flotilla_model::command::Command;
@@ -57,7 +57,7 @@ impl Planet {
                     self.feeds[other][at].cut_until = until;
                 }
                 self.disconnect(at, 400);
-                "island"
+                "isolated"
             }
             4 => {
                 self.feeds[at][other].cut_until = until;
@@ -67,7 +67,7 @@ impl Planet {
                 "bad link"
             }
             5 => {
-                // A log's time never falls, so the other regions are behind from now on.
+                // Log time never decreases, so the other regions stay behind from now on.
                 site.clock.0 += self.rng.range(100, 15_000);
                 "wrong clock"
             }
@@ -111,7 +111,7 @@ impl Planet {
         Ok(())
     }
 
-    /// The new leader has nothing but the log.
+    /// Simulates a leader change, which discards the leader's in-memory state.
     fn change_leader(&mut self, at: usize) {
         let before = self.regions.remove(at);
         let was_up = before.is_up();
@@ -126,7 +126,7 @@ impl Planet {
             .for_each(|feeds| feeds[at].begin_anew(self.now));
     }
 
-    /// An operator in region `at` changes a region that has the status `from`.
+    /// Sets the status of region `of` through region `at`, if its current status is `from`.
     fn set_status(&mut self, at: usize, of: usize, from: RegionStatus, status: RegionStatus) {
         let region = self.regions[of].site.name.clone();
         let asked = &mut self.regions[at];

@@ -1,4 +1,5 @@
-//! The feed from one region to another: batches with a delay, which a cut or a restart breaks.
+//! The feed from one region to another: a delayed stream of batches, interrupted by cut links and
+//! restarts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ pub(super) struct Feed {
     pub(super) cut_until: Ms,
     /// The next batch with records gets lost.
     pub(super) skips: bool,
-    /// When it was last broken.
+    /// Time of the last interruption.
     pub(super) broken_at: Ms,
     /// When a batch last arrived.
     pub(super) heard_at: Ms,
@@ -49,7 +50,7 @@ impl Feed {
         self.broken_at = now;
     }
 
-    /// The next stream begins with the whole export.
+    /// Restarts the feed with a full export.
     pub(super) fn begin_anew(&mut self, now: Ms) {
         self.received = State::default();
         self.reopen(now);

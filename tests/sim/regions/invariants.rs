@@ -1,4 +1,4 @@
-//! What must hold among regions: at every step, and after the calm.
+//! Multi-region invariants, checked at every step and at the end of a run.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -10,19 +10,19 @@ use flotilla_model::region::{RegionCommand, RegionStatus};
 
 use super::{Ms, Planet, RegionBug};
 
-/// The promise: a change is in the other regions within this time.
+/// Guaranteed maximum replication lag between regions.
 const LAG_MAX: Ms = 300;
-/// The promise: participants of a silent region have this long to come back.
+/// Guaranteed time that participants of an unreachable region have to reconnect.
 const GRACE: Ms = 60_000;
 /// A feed has caught up when it has worked for this long.
 const STEADY: Ms = 3_000;
-/// A client that is gone for this long is nowhere waited for, unless its region was down meanwhile.
+/// Time after which no region waits for a departed client, unless its region was down meanwhile.
 const FORGOTTEN: Ms = 25_000;
 
 /// A broken invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// Its name.
+    /// Name of the invariant.
     pub invariant: &'static str,
     at: Ms,
     text: String,
@@ -34,14 +34,14 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What the invariants remember.
+/// The history that the invariants need.
 #[derive(Default)]
 pub(super) struct Watch {
-    /// When each session's client went away for good.
+    /// Time at which each session's client left permanently.
     pub(super) ended: BTreeMap<ParticipantSid, Ms>,
     /// Recent writes: their time, which is also their value, and the client.
     pub(super) writes: VecDeque<(Ms, usize)>,
-    /// Sessions that each region has seen end for good.
+    /// Sessions that each region has seen end permanently.
     buried: BTreeSet<(usize, ParticipantSid)>,
 }
 
@@ -100,7 +100,8 @@ impl Planet {
         checked.or_else(|text| self.hold("routes", false, || text))
     }
 
-    /// No region that hears a client's region sees the client leave.
+    /// Checks that a region with a working feed from a connected client's region does not drop that
+    /// client.
     fn check_departure(
         &mut self,
         at: usize,
@@ -148,7 +149,8 @@ impl Planet {
         })
     }
 
-    /// A verdict needs a majority that has missed the region, and an eviction a minute of silence.
+    /// Checks that a region is declared lost only by a majority, and evicted only after a minute of
+    /// silence.
     pub(super) fn check_decision(
         &mut self,
         at: usize,
@@ -162,7 +164,7 @@ impl Planet {
             } => {
                 self.met("verdict");
                 let of = self.index_of(region);
-                // A report counts until its region is silent itself.
+                // A report stays valid until the reporting region itself times out.
                 let missed =
                     |to: &usize| *to != of && self.now < self.feeds[of][*to].broken_at + 7_000;
                 let count = (0..self.regions.len()).filter(missed).count();
@@ -181,7 +183,8 @@ impl Planet {
         }
     }
 
-    /// The loss of a region costs only its last changes, because the others have the rest.
+    /// Checks that writes reach the other regions in time, which bounds the data lost with a
+    /// region.
     pub(super) fn check_lag(&mut self) -> Result<(), Violation> {
         while let Some((written, index)) = self
             .watch
@@ -215,7 +218,8 @@ impl Planet {
         Ok(())
     }
 
-    /// After the calm all regions serve and agree. Each participant is in one region: where its client is.
+    /// Checks that all regions finally serve and agree, and that each participant is served only by
+    /// its client's region.
     pub(super) fn check_agreement(&self) -> Result<(), Violation> {
         let first = self.regions[0].site.shared_view();
         for (at, region) in self.regions.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! What `make sim-test` runs: seeds, one of them twice, plans of old bugs, planted bugs.
+//! The simulator's test suite: random seeds, determinism, regression plans and planted bugs.
 
 mod planted;
 mod regions;

@@ -1,4 +1,4 @@
-//! Every plan for a planted bug catches it, and passes without it.
+//! Checks that each planted bug's plan fails with the bug and passes without it.
 
 use std::path::Path;
 

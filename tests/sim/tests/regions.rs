@@ -1,16 +1,17 @@
-//! Some seeds with regions, and their planted bugs. `make sim-regions` runs a thousand.
+//! Runs a few multi-region seeds and the planted region bugs. `make sim-regions` runs a thousand
+//! seeds.
 
 use sim::regions::{RegionBug, run, run_seeds};
 
 #[test]
-fn a_resume_on_an_outdated_copy_leaves_no_ghost() {
+fn resume_on_a_stale_record_does_not_resurrect_a_participant() {
     for seed in [362, 501] {
         assert_eq!(run_seeds(seed..seed + 1, 1).1, []);
     }
 }
 
 #[test]
-fn regions_keep_their_invariants() {
+fn multi_region_runs_satisfy_all_invariants() {
     let (coverage, failed) = run_seeds(0..30, 2);
     assert_eq!(failed, []);
     for what in [
@@ -19,16 +20,16 @@ fn regions_keep_their_invariants() {
         "rejoin",
         "resume",
         "gap refused",
-        "island",
+        "isolated",
         "wrong clock",
     ] {
-        assert!(coverage.contains_key(what), "no run had: {what}");
+        assert!(coverage.contains_key(what), "no run covered: {what}");
     }
     assert_eq!(run(7, None), run(7, None), "a seed gives the same run");
 }
 
 #[test]
-fn each_planted_bug_of_regions_is_caught() {
+fn every_planted_region_bug_is_caught() {
     for bug in RegionBug::ALL {
         // Few seeds catch `LosersForgotten`. Seed 87 does, so it goes first.
         assert!(

@@ -1,4 +1,4 @@
-//! Plans that once broke an invariant hold it now. One file per bug; its comment says what it was.
+//! Replays the plans of fixed bugs. Each plan file describes its bug in a comment.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use sim::plan::Plan;
 use sim::run::run;
 
 #[test]
-fn plans_of_old_bugs_hold() {
+fn regression_plans_satisfy_all_invariants() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");
     let mut paths: Vec<_> = fs::read_dir(folder)
         .expect("the folder is there")

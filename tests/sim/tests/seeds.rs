@@ -1,22 +1,22 @@
-//! Seeds hold every invariant, one seed is one run, and the runs met what they are meant to meet.
+//! Checks that random runs satisfy all invariants, are deterministic and reach a minimum coverage.
 
 use std::time::Instant;
 
 use sim::plan::Plan;
 use sim::run::{Record, run, run_seeds, shrink};
 
-/// How many seeds run with every change.
+/// Number of seeds in the test suite.
 const SEEDS: u64 = 500;
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the record of the seeds")]
-fn seeds_hold_every_invariant() {
+#[expect(clippy::print_stdout, reason = "prints the summary of the runs")]
+fn random_runs_satisfy_all_invariants() {
     let record = run_seeds(0, SEEDS, 2, 1);
     println!("{}", record.line());
     if let Some((plan, violation)) = record.failed.first() {
         let (short, found) = shrink(plan, violation, 60);
         panic!(
-            "seed {}: {violation}\nshortened: {found}\n{short}again: make sim FROM={} SEEDS=1",
+            "seed {}: {violation}\nshrunk: {found}\n{short}reproduce: make sim FROM={} SEEDS=1",
             plan.seed, plan.seed
         );
     }
@@ -29,9 +29,9 @@ fn seeds_hold_every_invariant() {
         ("elections", met.elections, 300),
         ("leaders hit by faults", met.leaders_hit, 300),
         ("snapshots installed", met.snapshots, 50),
-        ("ways round cut links", met.detours, 100),
-        ("leases lapsed", met.lapses, 200),
-        ("times clients were sent away", met.sent_away, 20),
+        ("detours", met.detours, 100),
+        ("leases expired", met.lapses, 200),
+        ("drains after a lease expiry", met.sent_away, 20),
         ("messages received", met.received, 100_000),
         ("packets relayed", met.relayed, 50_000),
         ("revocations", met.revocations, 50),
@@ -40,7 +40,7 @@ fn seeds_hold_every_invariant() {
     ] {
         assert!(
             count >= least,
-            "only {count} {what}, {least} expected: the runs say little"
+            "only {count} {what}, {least} expected: coverage is too low"
         );
     }
     for cause in ["crashed", "unreachable"] {
@@ -53,7 +53,7 @@ fn seeds_hold_every_invariant() {
 }
 
 #[test]
-fn clusters_without_clients_rest_and_hold_every_invariant() {
+fn idle_clusters_pause_pings_and_satisfy_all_invariants() {
     let mut record = Record::default();
     for seed in 0..SEEDS / 5 {
         let plan = Plan {
@@ -71,7 +71,7 @@ fn clusters_without_clients_rest_and_hold_every_invariant() {
 }
 
 #[test]
-fn a_seed_is_one_run() {
+fn same_seed_gives_the_same_trace() {
     for seed in [1, 17, 171, 1717] {
         let plan = Plan::of_seed(seed);
         let (one, other) = (run(&plan), run(&plan));
