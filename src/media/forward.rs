@@ -1,12 +1,12 @@
-//! From a received packet to everyone who wants it.
+//! Forwards received RTP packets to subscribers and to other nodes.
 //!
 //! ```text
 //! receive/ → router ┬→ per subscription: select → rewrite → Wire::send_rtp   (this shard's peers)
 //!                   └→ per relay: Wire::send_relay                            (other nodes)
 //! ```
 //!
-//! The [`Router`] owns publications, subscriptions and relays of one shard. The engine feeds it
-//! decrypted packets and commands and implements [`Wire`], through which packets leave.
+//! The [`Router`] owns the publications, subscriptions and relays of one shard. The engine feeds it
+//! decrypted packets and commands, and implements [`Wire`] to transmit its output.
 
 use std::net::SocketAddr;
 
@@ -22,45 +22,44 @@ pub mod track;
 
 pub use router::{Router, RouterConfig, TrackView};
 
-/// Where the router's packets go: the engine's peers and its transmit queue; in tests and
-/// benchmarks something that records or seals.
+/// The router's packet output, implemented by the engine and by test recorders.
 ///
-/// Each call hands over a closure that writes the plain packet into the given buffer (at least
-/// [`crate::transmit::DATAGRAM_LEN_MAX`] bytes less the trailer of SRTP) and returns its length; 0
-/// means that nothing is sent. The implementation seals in place behind it.
+/// Each send method takes a closure that writes a plaintext packet and returns its length; 0 sends
+/// nothing. The buffer has at least [`crate::transmit::DATAGRAM_LEN_MAX`] bytes minus the SRTP
+/// trailer. The implementation protects the packet in place.
 ///
-/// RTP sequence numbers of one SSRC may go backwards by up to 2^15 − 1: repaired packets are sent
-/// late. A sequence number is repeated only through [`Wire::repeat_rtp`], with bytes identical to
-/// the first time, so that one SRTP index never protects two different packets.
+/// Sequence numbers of one SSRC may step back by up to 2^15 − 1, because recovered packets are sent
+/// late. Only [`Wire::repeat_rtp`] reuses a sequence number, and with identical bytes. One SRTP
+/// index therefore never protects two different packets.
 pub trait Wire {
-    /// Sends an RTP packet to a peer; nothing if it is not connected.
+    /// Sends an RTP packet to a peer, if the peer is connected.
     fn send_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize);
 
-    /// Where several RTP packets to one peer go, as with [`Wire::send_rtp`]. The peer is looked up once.
-    fn outlet(&mut self, peer: PeerId) -> impl Outlet
+    /// Returns a sink that sends several RTP packets to one peer with a single lookup.
+    fn sink(&mut self, peer: PeerId) -> impl RtpSink
     where
         Self: Sized,
     {
         (self, peer)
     }
 
-    /// Sends an RTP packet to a peer again, bit by bit as the first time: a retransmission to a
-    /// subscriber without RTX. What seals has to allow the index a second time.
+    /// Retransmits an identical RTP packet to a subscriber without RTX. The SRTP context must
+    /// accept the repeated index.
     fn repeat_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
         self.send_rtp(peer, write);
     }
 
-    /// Sends an RTCP packet to a peer; nothing if it is not connected.
+    /// Sends an RTCP packet to a peer, if the peer is connected.
     fn send_rtcp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize);
 
-    /// A hint that packets to these peers follow later. They are looked up in a row, so that the waits for
-    /// memory overlap.
+    /// Hints that packets to these peers follow later. Batching the lookups overlaps their cache
+    /// misses.
     fn locate(&self, _peers: impl Iterator<Item = PeerId>) {}
 
-    /// A hint that packets to this peer follow soon, so that its state is loaded meanwhile.
+    /// Prefetches a peer's state into the CPU cache before packets are sent to it.
     fn prefetch(&self, _peer: PeerId) {}
 
-    /// There is no room for another frame now: fan-out pauses.
+    /// Returns whether the transmit queue lacks space for another frame, which pauses fan-out.
     fn is_full(&self) -> bool {
         false
     }
@@ -69,13 +68,13 @@ pub trait Wire {
     fn send_relay(&mut self, to: SocketAddr, write: impl FnOnce(&mut [u8]) -> usize);
 }
 
-/// The [`Wire`] to one peer.
-pub trait Outlet {
-    /// As [`Wire::send_rtp`].
+/// Sends RTP packets to one peer.
+pub trait RtpSink {
+    /// Sends the packet that `write` produces, like [`Wire::send_rtp`].
     fn send(&mut self, write: impl FnOnce(&mut [u8]) -> usize);
 }
 
-impl<W: Wire> Outlet for (&mut W, PeerId) {
+impl<W: Wire> RtpSink for (&mut W, PeerId) {
     fn send(&mut self, write: impl FnOnce(&mut [u8]) -> usize) {
         self.0.send_rtp(self.1, write);
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::peer::Peer;
 use crate::command::PeerId;
 use crate::fetch::fetch;
-use crate::forward::{Outlet, Wire};
+use crate::forward::{RtpSink, Wire};
 use crate::index::IdMap;
 use crate::path::Path;
 use crate::peer::srtp::{RTCP_OVERHEAD_MAX, RTP_OVERHEAD_MAX, SrtpSender};
@@ -80,7 +80,7 @@ impl Sealer<'_> {
     }
 }
 
-impl Outlet for Option<Sealer<'_>> {
+impl RtpSink for Option<Sealer<'_>> {
     #[inline]
     fn send(&mut self, write: impl FnOnce(&mut [u8]) -> usize) {
         if let Some(sealer) = self {
@@ -115,7 +115,7 @@ impl Wire for PeerWire<'_> {
     }
 
     #[inline]
-    fn outlet(&mut self, peer: PeerId) -> impl Outlet {
+    fn sink(&mut self, peer: PeerId) -> impl RtpSink {
         self.sealer(peer)
     }
 

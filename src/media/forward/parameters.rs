@@ -1,11 +1,11 @@
-//! What negotiation found out about a peer's media sections: the seam between the SDP code, which
-//! fills these in, and the router, which receives and sends accordingly.
+//! Negotiated parameters of a peer's media sections. The SDP code produces them, and the router
+//! uses them to receive and send RTP.
 
 use flotilla_model::id::TrackSid;
 use flotilla_model::track::Kind;
 
-/// Ids of the header extensions negotiated in a section; `None`: not negotiated. With BUNDLE an id
-/// means the same in all sections of a peer.
+/// Negotiated RTP header extension ids, or `None` if not negotiated. With BUNDLE, all sections of a
+/// peer share the ids.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ExtensionIds {
     /// `urn:ietf:params:rtp-hdrext:sdes:mid`.
@@ -21,14 +21,14 @@ pub struct ExtensionIds {
     pub twcc: Option<u8>,
     /// `http://www.webrtc.org/experiments/rtp-hdrext/abs-send-time`.
     pub abs_send_time: Option<u8>,
-    /// `urn:3gpp:video-orientation`: passed through, phones need it.
+    /// `urn:3gpp:video-orientation`. Forwarded unchanged, because mobile clients rely on it.
     pub video_orientation: Option<u8>,
     /// `http://www.webrtc.org/experiments/rtp-hdrext/playout-delay`: passed through.
     pub playout_delay: Option<u8>,
 }
 
 impl ExtensionIds {
-    /// Fills what is missing here from `other`.
+    /// Returns these ids, with the missing ones taken from `other`.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         Self {
@@ -49,11 +49,11 @@ impl ExtensionIds {
 pub struct ReceiveCodec {
     /// Payload type.
     pub pt: u8,
-    /// Payload type of its retransmissions (RFC 4588), if negotiated.
+    /// RTX payload type (RFC 4588), if negotiated.
     pub rtx_pt: Option<u8>,
     /// MIME type in lower case, e.g. `video/vp8`.
     pub mime: String,
-    /// RTP clock, Hz.
+    /// RTP clock rate in Hz.
     pub clock_rate: u32,
     /// Audio channels; 0 for video.
     pub channels: u8,
@@ -64,13 +64,13 @@ pub struct ReceiveCodec {
 /// RTCP feedback negotiated for a section.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Feedback {
-    /// `nack`: lost packets may be asked for.
+    /// Whether generic NACK (`nack`) is negotiated.
     pub nack: bool,
-    /// `nack pli`: key frames may be asked for.
+    /// Whether PLI (`nack pli`) is negotiated.
     pub pli: bool,
-    /// `transport-cc`: arrival times are to be reported.
+    /// Whether TWCC feedback (`transport-cc`) is negotiated.
     pub twcc: bool,
-    /// `goog-remb`: an estimate of the bandwidth is to be reported.
+    /// Whether REMB (`goog-remb`) is negotiated.
     pub remb: bool,
 }
 
@@ -79,7 +79,7 @@ pub struct Feedback {
 pub struct ReceiveSection {
     /// Media section id.
     pub mid: String,
-    /// Track that it carries.
+    /// The track received on this section.
     pub track: TrackSid,
     /// Audio or video.
     pub kind: Kind,
@@ -92,7 +92,7 @@ pub struct ReceiveSection {
     /// Declared SSRCs (`a=ssrc`) with their repair SSRC (`a=ssrc-group:FID`), lowest layer first
     /// (`a=ssrc-group:SIM`); empty when streams are identified by rid.
     pub ssrcs: Vec<(u32, Option<u32>)>,
-    /// Streams that were identified by rid before, here or at another node: rid, SSRC, repair SSRC.
+    /// Rid, SSRC and RTX SSRC of streams that this node or a previous home already identified.
     pub learned: Vec<(String, u32, Option<u32>)>,
     /// RTCP feedback.
     pub feedback: Feedback,
@@ -103,7 +103,7 @@ pub struct ReceiveSection {
 pub struct SendSection {
     /// Media section id.
     pub mid: String,
-    /// Track that it carries.
+    /// The track sent on this section.
     pub track: TrackSid,
     /// Audio or video.
     pub kind: Kind,
@@ -119,10 +119,10 @@ pub struct SendSection {
     pub extensions: ExtensionIds,
     /// MIME type of the codec, lower case.
     pub mime: String,
-    /// RTP clock, Hz.
+    /// RTP clock rate in Hz.
     pub clock_rate: u32,
-    /// Its format parameters.
+    /// Codec format parameters (`a=fmtp` value).
     pub fmtp: String,
-    /// Frame metadata is taken off ([`crate::codec::trailer`]).
+    /// Whether to strip the frame metadata trailer ([`crate::codec::trailer`]).
     pub strips_trailer: bool,
 }

@@ -1,4 +1,4 @@
-//! What the router keeps of a peer: the streams it sends us, and the sections we send it.
+//! The router's per-peer state: inbound streams, outbound sections and congestion control.
 
 use std::time::{Duration, Instant};
 
@@ -11,41 +11,41 @@ use crate::rtp::twcc::Arrivals;
 use crate::send::congestion::Congestion;
 use crate::takeover::snapshot::SentStream;
 
-/// Round trip to a publisher assumed until a repair measures it.
+/// Assumed RTT to a publisher until a retransmission yields a sample.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
-/// A peer.
+/// Routing state of one peer connection.
 pub struct Peer {
-    /// SSRC of this side in RTCP about what it sends. Its own and new, because a connection that had
-    /// another home has keys with which that home sent under its SSRC.
+    /// Sender SSRC of our RTCP feedback. It is new on each node, because a previous home used the
+    /// same SRTCP keys.
     pub ssrc: u32,
-    /// It can receive.
+    /// Whether the transport is connected.
     pub is_connected: bool,
-    /// Streams it sends.
+    /// Maps inbound SSRCs to tracks and layers.
     pub demux: Demux,
-    /// Arrival times of its packets, if it wants to know them.
+    /// Packet arrival times for TWCC feedback, if negotiated.
     pub arrivals: Option<Arrivals>,
-    /// An SSRC of it, for feedback about all of its streams.
+    /// One of the peer's SSRCs, used as the media source in TWCC feedback.
     pub any_ssrc: u32,
-    /// Sections it receives on.
+    /// Sections on which the router sends to the peer.
     pub sections: Vec<SendSection>,
-    /// Hashes of tracks, by the SSRC (media or repair) they are sent under.
+    /// Track hashes by outbound media or RTX SSRC.
     pub sent: IdMap<u32, u64>,
-    /// Streams that began at another node and go on here once their subscriptions are bound.
+    /// Outbound streams of the previous home, restored when their subscriptions are bound.
     pub restored_streams: Vec<SentStream>,
-    /// Since when.
+    /// When the connection was restored on this node.
     pub restored_at: Option<Instant>,
-    /// What its path can take.
+    /// Congestion state of the path to the peer.
     pub congestion: Congestion,
-    /// When it is sent reception reports next.
+    /// When the next receiver report is due.
     pub report_at: Instant,
-    /// Bandwidth estimate last reported to it, bits per second.
+    /// Last REMB estimate sent to the peer, in bits per second.
     pub remb_bps: u64,
     rtt: Option<Duration>,
 }
 
 impl Peer {
-    /// A peer of which nothing is known.
+    /// Creates a disconnected peer without sections.
     #[must_use]
     pub fn new(now: Instant, rng: &mut impl Rng) -> Self {
         Self {
@@ -65,18 +65,18 @@ impl Peer {
         }
     }
 
-    /// Round trip of repairs, smoothed.
+    /// Returns the smoothed RTT, measured from NACK to retransmission.
     #[must_use]
     pub fn rtt(&self) -> Duration {
         self.rtt.unwrap_or(RTT_DEFAULT)
     }
 
-    /// A repair measured the round trip.
-    pub fn measured(&mut self, sample: Duration) {
+    /// Adds a sample to the smoothed RTT.
+    pub fn update_rtt(&mut self, sample: Duration) {
         self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
     }
 
-    /// Neither publishes nor receives.
+    /// Returns whether the peer has no media sections in either direction.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.demux.sections().is_empty() && self.sections.is_empty()

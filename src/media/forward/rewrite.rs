@@ -1,9 +1,8 @@
-//! The bytes a subscriber gets: its own header in front of the shared payload.
+//! Writes outbound RTP packets: a per-subscriber header followed by the shared payload.
 //!
-//! Everything fixed about a subscription's headers (payload type, SSRC, extension elements) is
-//! prepared once as a [`Template`]; per packet a copy of it is patched. The result depends only on
-//! template, segment and stored packet, so that a retransmission without RTX repeats the first
-//! transmission bit by bit: one SRTP index never protects two different packets.
+//! A [`Template`] holds the constant header fields, and each packet patches a copy of it. The
+//! output depends only on the template, the segment and the stored packet. A retransmission without
+//! RTX is therefore identical to the original, which makes reusing its SRTP index safe.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +14,15 @@ use crate::rtp::extension::{Carried, PROFILE_ONE_BYTE};
 use crate::rtp::packet::{Fields, HEADER_LEN};
 use crate::send::segment::Segment;
 
-/// Longest header: fixed part, extension head, all elements with the longest mid.
+/// Maximum RTP header length in bytes, with all extensions and the longest mid.
 const TEMPLATE_LEN: usize = 64;
-/// RFC 7741 §4.2.
+/// Maximum length of a VP8 payload descriptor (RFC 7741 §4.2).
 const VP8_DESCRIPTOR_MAX: usize = 6;
-/// Longest value of a one-byte element.
+/// Maximum value length of a one-byte header extension element.
 const ELEMENT_LEN_MAX: usize = 16;
 
-/// A subscription's header, with the places of what changes. Place 0: not there.
+/// A subscription's prebuilt RTP header, with the offsets of per-packet extensions. Offset 0 means
+/// absent.
 #[derive(Clone, Copy, Debug)]
 pub struct Template {
     bytes: [u8; TEMPLATE_LEN],
@@ -32,7 +32,7 @@ pub struct Template {
     video_orientation_at: u8,
     playout_delay_at: u8,
     payload_type: u8,
-    /// Payload type of the Opus inside, if the subscriber takes RED.
+    /// Payload type of the Opus blocks, if the subscriber negotiated RED.
     red: Option<u8>,
     strips_trailer: bool,
     ssrc: u32,
@@ -40,11 +40,11 @@ pub struct Template {
 
 /// One 20 ms frame of silence in Opus.
 const SILENCE: [u8; 3] = [0xf8, 0xff, 0xfe];
-/// Bytes of a packet of padding.
+/// Number of padding bytes in a padding-only packet.
 const PADDING_LEN: u8 = 8;
 
 impl Template {
-    /// Prepares the header of a section; with or without the mid element.
+    /// Builds the header for a section, with or without the mid extension.
     #[must_use]
     pub fn new(section: &SendSection, has_mid: bool) -> Self {
         let template = Self::build(
@@ -61,7 +61,7 @@ impl Template {
         }
     }
 
-    /// Prepares the header of a section's retransmissions.
+    /// Builds the header for a section's RTX stream.
     #[must_use]
     pub fn for_repair(section: &SendSection, payload_type: u8) -> Self {
         Self {
@@ -75,9 +75,9 @@ impl Template {
         }
     }
 
-    /// A header for nobody, until a section is negotiated.
+    /// Returns a placeholder for a subscription without a negotiated section.
     #[must_use]
-    pub fn nothing() -> Self {
+    pub fn placeholder() -> Self {
         Self::build(&ExtensionIds::default(), 0, 0, "")
     }
 
@@ -101,11 +101,11 @@ impl Template {
             let Some(id) = id.filter(|id| (1..=14).contains(id) && fits) else {
                 return 0;
             };
-            let place = at as u8;
+            let offset = at as u8;
             template.bytes[at] = id << 4 | (value.len() - 1) as u8;
             template.bytes[at + 1..at + 1 + value.len()].copy_from_slice(value);
             at += 1 + value.len();
-            place
+            offset
         };
         template.abs_send_time_at = element(ids.abs_send_time, &[0; 3]);
         template.audio_level_at = element(ids.audio_level, &[0]);
@@ -122,17 +122,17 @@ impl Template {
         template
     }
 
-    /// Length of the header.
+    /// Returns the header length in bytes.
     #[must_use]
     pub fn header_len(&self) -> usize {
         usize::from(self.len)
     }
 
-    /// Writes the header; `buffer` must have room for it. Elements whose value the packet lacks
-    /// become padding, so that the length stays and frames travel in equal datagrams.
+    /// Writes the header, which must fit into `buffer`. Extensions without a value become padding,
+    /// so the header length stays constant.
     fn write(&self, buffer: &mut [u8], fields: Fields, carried: &Carried, abs_send_time: [u8; 3]) {
         let len = self.header_len();
-        // A copy of fixed length needs no call. The payload overwrites what it has too much.
+        // A fixed-length copy avoids a `memcpy` call. The payload overwrites the excess.
         match buffer.first_chunk_mut() {
             Some(start) => *start = self.bytes,
             None => buffer[..len].copy_from_slice(&self.bytes[..len]),
@@ -154,8 +154,9 @@ impl Template {
         fill(buffer, self.playout_delay_at, carried.playout_delay);
     }
 
-    /// Length of a packet's payload; `None` if it cannot be sent as it was the first time.
-    fn payload_len(&self, packet: &Shared<'_>) -> Option<usize> {
+    /// Returns the outbound payload length, or `None` if the packet's redundant RED block is no
+    /// longer buffered.
+    fn payload_len(&self, packet: &SharedPacket<'_>) -> Option<usize> {
         if self.red.is_none() {
             return Some(
                 packet.payload.len() - self.trailer(packet).map_or(0, |trailer| trailer.len),
@@ -165,9 +166,9 @@ impl Template {
         is_whole.then(|| red::len(packet.earlier, packet.payload))
     }
 
-    /// The frame metadata to take off a packet. The VP8 descriptor always stays.
-    fn trailer(&self, packet: &Shared<'_>) -> Option<Trailer> {
-        let Shared {
+    /// Returns the metadata trailer to strip from a packet. It never overlaps the VP8 descriptor.
+    fn trailer(&self, packet: &SharedPacket<'_>) -> Option<Trailer> {
+        let SharedPacket {
             stored, payload, ..
         } = packet;
         let trailer = (self.strips_trailer && stored.marker)
@@ -176,7 +177,7 @@ impl Template {
             .then_some(trailer)
     }
 
-    fn write_payload(&self, buffer: &mut [u8], segment: &Segment, packet: &Shared<'_>) {
+    fn write_payload(&self, buffer: &mut [u8], segment: &Segment, packet: &SharedPacket<'_>) {
         if let Some(pt) = self.red {
             red::write(buffer, pt, packet.earlier, packet.payload);
             return;
@@ -196,34 +197,34 @@ impl Template {
     }
 }
 
-/// Puts a value behind the element head at `place`, or blanks the element.
-fn fill<const N: usize>(buffer: &mut [u8], place: u8, value: Option<[u8; N]>) {
-    if place == 0 {
+/// Writes the value of the extension element at `offset`, or replaces the element with padding.
+fn fill<const N: usize>(buffer: &mut [u8], offset: u8, value: Option<[u8; N]>) {
+    if offset == 0 {
         return;
     }
-    let at = usize::from(place);
+    let at = usize::from(offset);
     match value {
         Some(value) => buffer[at + 1..=at + N].copy_from_slice(&value),
         None => buffer[at..=at + N].fill(0),
     }
 }
 
-/// A packet about to be sent to many.
+/// A buffered packet, shared by all subscribers during fan-out.
 #[derive(Clone, Copy, Debug)]
-pub struct Shared<'a> {
-    /// What is known of it.
+pub struct SharedPacket<'a> {
+    /// Header fields and codec metadata.
     pub stored: &'a Stored,
-    /// Its payload.
+    /// The RTP payload.
     pub payload: &'a [u8],
-    /// The packet before it, if RED carries that as well.
+    /// The previous packet, if RED carries it as a redundant block.
     pub earlier: Option<red::Earlier<'a>>,
-    /// When it arrived, as the extension writes it: it is sent on at once, and must look the same
-    /// when it is sent again.
+    /// The abs-send-time value. It encodes the arrival time, so that a retransmission is identical
+    /// to the original.
     pub abs_send_time: [u8; 3],
 }
 
-impl<'a> Shared<'a> {
-    /// A packet of a ring, if it is still there. `epoch`: the router's start.
+impl<'a> SharedPacket<'a> {
+    /// Returns a packet if the ring still holds it. `epoch` is the router's start time.
     #[must_use]
     pub fn find(ring: &'a Ring, sequence: u64, epoch: Instant) -> Option<Self> {
         let (stored, payload) = ring.get(sequence)?;
@@ -243,7 +244,7 @@ impl<'a> Shared<'a> {
     }
 }
 
-/// 24 bits of 6.18 fixed point seconds since the router's start.
+/// Encodes the time since `start` as abs-send-time: seconds in 6.18 fixed point.
 #[must_use]
 pub fn abs_send_time(start: Instant, at: Instant) -> [u8; 3] {
     let passed: Duration = at.saturating_duration_since(start);
@@ -252,12 +253,13 @@ pub fn abs_send_time(start: Instant, at: Instant) -> [u8; 3] {
     bytes
 }
 
-/// Writes a packet under the numbers of `segment`; returns its length, 0 if it does not fit.
+/// Writes a packet with the offsets of `segment` applied. Returns its length, or 0 if it does not
+/// fit.
 pub fn write_media(
     buffer: &mut [u8],
     template: &Template,
     segment: &Segment,
-    packet: &Shared<'_>,
+    packet: &SharedPacket<'_>,
 ) -> usize {
     let fields = Fields {
         marker: packet.stored.marker,
@@ -276,8 +278,7 @@ pub fn write_media(
     end
 }
 
-/// Writes a packet without content, under numbers that no received packet has: silence, or padding
-/// where pictures are sent.
+/// Writes a blank packet: Opus silence for audio, or padding for video. Returns its length.
 pub fn write_blank(
     buffer: &mut [u8],
     template: &Template,
@@ -306,7 +307,7 @@ pub fn write_blank(
         }
         return start + len;
     }
-    // RFC 3550 §5.1: the P bit, and the number of padding bytes in the last one.
+    // Set the P bit and put the padding length in the last byte (RFC 3550 §5.1).
     let end = start + usize::from(PADDING_LEN);
     buffer[0] |= 0x20;
     buffer[start..end].fill(0);
@@ -314,13 +315,13 @@ pub fn write_blank(
     end
 }
 
-/// Writes a retransmission (RFC 4588 §4): the original sequence number leads the payload. `sequence`
-/// counts the repair stream, `now` is stamped as its sending time.
+/// Writes an RTX packet (RFC 4588 §4). `sequence` is the RTX stream's sequence number, and `now` is
+/// the abs-send-time value.
 pub fn write_repair(
     buffer: &mut [u8],
     template: &Template,
     segment: &Segment,
-    packet: &Shared<'_>,
+    packet: &SharedPacket<'_>,
     sequence: u16,
     now: [u8; 3],
 ) -> usize {
@@ -407,10 +408,10 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_extensions_are_the_subscribers() {
+    fn write_media_rewrites_header_extensions_and_vp8_descriptor() {
         let now = crate::test_epoch();
         let stored = stored(now);
-        let shared = Shared {
+        let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
             earlier: None,
@@ -438,10 +439,10 @@ mod tests {
     }
 
     #[test]
-    fn a_retransmission_names_the_original_number() {
+    fn rtx_payload_starts_with_the_original_sequence_number() {
         let now = crate::test_epoch();
         let stored = stored(now);
-        let shared = Shared {
+        let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
             earlier: None,
@@ -460,14 +461,14 @@ mod tests {
     }
 
     #[test]
-    fn without_extensions_there_is_no_block() {
+    fn extension_block_is_omitted_when_none_is_negotiated() {
         let mut bare = section();
         bare.extensions = ExtensionIds::default();
         let template = Template::new(&bare, true);
         assert_eq!(template.header_len(), HEADER_LEN);
         let now = crate::test_epoch();
         let stored = stored(now);
-        let shared = Shared {
+        let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
             earlier: None,
@@ -484,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn the_send_time_wraps_after_64_seconds() {
+    fn abs_send_time_wraps_after_64_seconds() {
         let start = crate::test_epoch();
         assert_eq!(abs_send_time(start, start), [0, 0, 0]);
         let half = start + Duration::from_millis(500);

@@ -1,6 +1,8 @@
-//! The router's public face: commands, packets and time in; packets (through [`Wire`]) and events
-//! out. Owns peers, tracks and links of one shard; everything per packet is in [`media`], RTCP in
-//! [`feedback`], other nodes in [`relays`], whatever time brings in [`timer`].
+//! The router's public API. It takes commands, packets and timeouts, and emits events and packets
+//! (through [`Wire`]).
+//!
+//! The router owns the peers, tracks and links of one shard. [`media`] handles RTP, [`feedback`]
+//! RTCP, [`relays`] traffic between nodes, and [`timer`] periodic work.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -19,7 +21,7 @@ use crate::event::Event;
 use crate::forward::Wire;
 use crate::forward::parameters::{ReceiveSection, SendSection};
 use crate::forward::peer::Peer;
-use crate::forward::subscription::{Start, Subscription};
+use crate::forward::subscription::{InitialSequences, Subscription};
 use crate::forward::track::{Outbound, REORDER_CLIENT, Track, hash_of};
 use crate::index::{IdMap, IdSet};
 use crate::receive::demux::Section;
@@ -36,39 +38,38 @@ mod detours;
 mod feedback;
 mod media;
 mod relays;
-mod snapshot;
+mod stats;
 mod timer;
 
 use timer::Timers;
 
-/// Most links: other nodes of the cluster.
+/// Maximum number of links to other nodes.
 const LINKS_MAX: usize = 1_024;
 
-/// What a router needs to know about itself.
+/// A router's identity and key material.
 #[derive(Clone)]
 pub struct RouterConfig {
-    /// This node.
+    /// The local node's id.
     pub node: NodeId,
-    /// This start of it.
+    /// The local node's boot id.
     pub boot: BootId,
-    /// Which shard of the node this router runs on. Part of the relay keys: two shards must never
-    /// seal with one key.
+    /// The shard index. Relay keys are derived from it, so that two shards never share a key.
     pub shard: u16,
     /// Secret shared by the cluster's nodes, from which relay keys are derived.
     pub relay_secret: [u8; 32],
-    /// Where the counters of sealed packets begin. An earlier router of the same start of this node and
-    /// shard must have stayed below it, or other nodes take what comes for repeated.
+    /// Initial relay packet counter. It must exceed all counters of earlier routers with this boot
+    /// id and shard, or receivers detect a replay.
     pub counters_from: u64,
     /// Seed for SSRCs and sequence numbers.
     pub seed: [u8; 32],
 }
 
-/// What the SDP code needs to know of a track to offer it to a subscriber.
+/// The track properties needed to offer it to a subscriber in SDP.
 #[derive(Clone, Copy, Debug)]
 pub struct TrackView<'a> {
     /// Audio or video.
     pub kind: Kind,
-    /// Encodings as known now.
+    /// The track's current encodings.
     pub codecs: &'a [TrackCodec],
     /// Whether packets have arrived.
     pub started: bool,
@@ -77,25 +78,25 @@ pub struct TrackView<'a> {
 /// Publications, subscriptions and relays of one shard.
 pub struct Router {
     config: RouterConfig,
-    /// The router's start: origin of send and arrival times.
+    /// The router's start time, the origin of abs-send-time and TWCC timestamps.
     epoch: Instant,
     rng: ChaCha8Rng,
     peers: IdMap<PeerId, Peer>,
     tracks: Slab<Track>,
     by_sid: HashMap<TrackSid, usize>,
     by_hash: IdMap<u64, usize>,
-    /// Peers that have sections to send on: only they get feedback at each tick.
+    /// Peers with inbound sections. Only these get RTCP feedback on each tick.
     publishers: IdSet<PeerId>,
     links: IdMap<NodeId, Link>,
-    /// Nodes by the tag of the key that their packets are sealed with.
+    /// Remote nodes by the key tag in their relay packets.
     tags: IdMap<u32, NodeId>,
-    /// Detours by which this node is asked to send packets on. No more than pairs of links.
-    passages: BTreeMap<Course, Passage>,
+    /// Keys of detours through this node, at most one per pair of links.
+    transit_keys: BTreeMap<Course, Passage>,
     packets_passed_on: u64,
-    /// A client's datagram in the relay packet taken last: from which node, whose, where in the packet.
+    /// Source node, header and byte range of the proxied datagram in the last relay packet.
     proxied: Option<(NodeId, ProxyHeader, Range<usize>)>,
     timers: Timers,
-    /// Tracks with packets that subscribers are still to get, oldest first.
+    /// Keys of tracks with packets pending fan-out, oldest first.
     waiting: VecDeque<usize>,
     events: VecDeque<Event>,
     discards: DiscardCounts,
@@ -104,7 +105,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// An empty router.
+    /// Creates a router without peers or tracks.
     #[must_use]
     pub fn new(now: Instant, config: RouterConfig) -> Self {
         let rng = ChaCha8Rng::from_seed(config.seed);
@@ -119,7 +120,7 @@ impl Router {
             publishers: IdSet::default(),
             links: IdMap::default(),
             tags: IdMap::default(),
-            passages: BTreeMap::new(),
+            transit_keys: BTreeMap::new(),
             packets_passed_on: 0,
             proxied: None,
             timers: Timers::new(now),
@@ -139,7 +140,7 @@ impl Router {
             let track = &mut self.tracks[key];
             track.has_nack = negotiated.feedback.nack;
             track.has_pli = negotiated.feedback.pli;
-            describe::note_section(track, peer, &negotiated, &mut self.events);
+            describe::record_section(track, peer, &negotiated, &mut self.events);
             let layers = describe::section_layers(track, &negotiated);
             known.push(Section::new(negotiated, key, layers));
         }
@@ -161,7 +162,7 @@ impl Router {
             peer.arrivals = Some(Arrivals::default());
         }
         peer.demux.set_sections(known);
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
     /// Replaces the sections on which we send to a peer.
@@ -190,10 +191,10 @@ impl Router {
         for track in tracks {
             self.bind(peer, &track);
         }
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// Gives a subscription its negotiated section, if both exist.
+    /// Binds a subscription to its negotiated section, if both exist.
     fn bind(&mut self, peer: PeerId, sid: &TrackSid) {
         let start = self.start();
         let Some(state) = self.peers.get(&peer) else {
@@ -216,7 +217,7 @@ impl Router {
         }
     }
 
-    /// How far each stream to a peer was sent, see [`Subscription::sent`].
+    /// Returns the send position of each stream to a peer. See [`Subscription::sent`].
     #[must_use]
     pub fn sent(&self, now: Instant, peer: PeerId) -> Vec<SentStream> {
         let Some(state) = self.peers.get(&peer) else {
@@ -231,7 +232,7 @@ impl Router {
         streams.take(STREAMS_MAX).collect()
     }
 
-    /// The peer's streams began at another node: each goes on as soon as it has its section.
+    /// Restores a peer's outbound streams after a takeover. Each resumes once its section is bound.
     pub fn restore(&mut self, now: Instant, peer: PeerId, streams: Vec<SentStream>) {
         let state = self
             .peers
@@ -241,14 +242,14 @@ impl Router {
         state.restored_at = Some(now);
     }
 
-    fn start(&mut self) -> Start {
-        Start {
+    fn start(&mut self) -> InitialSequences {
+        InitialSequences {
             sequence: self.rng.random(),
             repair_sequence: self.rng.random(),
         }
     }
 
-    /// The track with this sid; made if nothing has referred to it yet.
+    /// Returns the key of a track, and creates the track if necessary.
     fn track_or_new(&mut self, sid: &TrackSid, kind: Kind) -> usize {
         if let Some(key) = self.by_sid.get(sid) {
             return *key;
@@ -270,7 +271,7 @@ impl Router {
         }
     }
 
-    /// A peer publishes a track.
+    /// Adds or updates a track that a local peer publishes.
     pub fn publish(&mut self, now: Instant, peer: PeerId, track: &TrackInfo, epoch: Epoch) {
         let key = self.track_or_new(&track.sid, track.kind);
         let known = &mut self.tracks[key];
@@ -284,11 +285,11 @@ impl Router {
             .or_insert_with(|| Peer::new(now, &mut self.rng));
         let sections = state.demux.sections().iter();
         for section in sections.filter(|section| section.negotiated.track == track.sid) {
-            describe::note_section(known, peer, &section.negotiated, &mut self.events);
+            describe::record_section(known, peer, &section.negotiated, &mut self.events);
         }
         let layers = |section: &ReceiveSection| describe::section_layers(known, section);
         state.demux.rebind(&track.sid, key, layers);
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
     /// Ends a track, local or relayed, with its subscriptions and relays.
@@ -297,19 +298,19 @@ impl Router {
             let track = self.tracks.remove(key);
             self.ended += track.traffic();
             self.by_hash.remove(&track.reference.hash);
-            self.timers.hurry();
+            self.timers.run_soon();
         }
     }
 
-    /// A track was muted or unmuted.
+    /// Mutes or unmutes a track. A muted track is neither forwarded nor relayed.
     pub fn set_muted(&mut self, now: Instant, track: &TrackSid, muted: bool) {
         if let Some(key) = self.by_sid.get(track) {
             self.tracks[*key].set_muted(now, muted);
-            self.timers.hurry();
+            self.timers.run_soon();
         }
     }
 
-    /// A peer is to get a track; it need not be known yet.
+    /// Subscribes a peer to a track, which need not be published yet.
     pub fn subscribe(&mut self, now: Instant, peer: PeerId, track: &TrackSid, settings: Settings) {
         let start = self.start();
         let key = self.track_or_new(track, Kind::Video);
@@ -321,20 +322,20 @@ impl Router {
                 .insert(index, Subscription::new(now, peer, settings, start)),
         }
         self.bind(peer, track);
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// Ends that.
+    /// Removes a peer's subscription to a track.
     pub fn unsubscribe(&mut self, _now: Instant, peer: PeerId, track: &TrackSid) {
         let Some(&key) = self.by_sid.get(track) else {
             return;
         };
         self.tracks[key].remove_subscription(peer);
         self.remove_if_unused(key);
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// Changes what a subscriber wants.
+    /// Updates the settings of a subscription.
     pub fn set_settings(
         &mut self,
         _now: Instant,
@@ -345,11 +346,11 @@ impl Router {
         let known = self.by_sid.get(track).map(|key| &mut self.tracks[*key]);
         if let Some(subscription) = known.and_then(|known| known.subscription_mut(peer)) {
             subscription.settings = settings;
-            self.timers.hurry();
+            self.timers.run_soon();
         }
     }
 
-    /// A peer can receive media from now on.
+    /// Marks a peer as connected, which activates its subscriptions.
     pub fn peer_connected(&mut self, now: Instant, peer: PeerId) {
         let state = self
             .peers
@@ -362,13 +363,14 @@ impl Router {
                 subscription.set_connected(true);
             }
         }
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// A peer that was another node's can be reached: the layers it published there and that somebody
-    /// wants are asked for key frames before their first packet is here, and what it receives is
-    /// asked for again, however recently others asked. What it was last told is wanted is not known
-    /// here and told anew.
+    /// Restarts video for a peer that has connected after a takeover.
+    ///
+    /// Requests key frames of its published layers before their first packet arrives, and urgent
+    /// key frames for its subscriptions. Reports the desired quality again, because the previous
+    /// home's last report is unknown.
     pub fn peer_resumed(&mut self, now: Instant, peer_id: PeerId) {
         let Some(peer) = self.peers.get_mut(&peer_id) else {
             return;
@@ -380,7 +382,8 @@ impl Router {
                 .filter(|t| t.kind == Kind::Video && t.source == TrackSource::Local(peer_id))
                 .and_then(|track| track.layers.get_mut(binding.layer));
             if let Some(layer) = layer.filter(|layer| layer.stream.ssrc == 0) {
-                // If it does not arrive, those that do tell.
+                // Assume that the layer is live. Layer selection corrects this if only other layers
+                // arrive.
                 layer.stream.ssrc = ssrc;
                 layer.is_live = true;
                 peer.any_ssrc = ssrc;
@@ -400,10 +403,10 @@ impl Router {
                 track.select(now);
             }
         }
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// A peer is gone: its tracks lose their source, its subscriptions end.
+    /// Removes a peer and its subscriptions. Its published tracks lose their source.
     pub fn remove_peer(&mut self, now: Instant, peer: PeerId) {
         self.peers.remove(&peer);
         self.publishers.remove(&peer);
@@ -417,10 +420,11 @@ impl Router {
             track.remove_subscription(peer);
             self.remove_if_unused(key);
         }
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// Another node (this start of it) can be reached for relays at `address`.
+    /// Creates or updates the relay link to a node. A new boot id replaces the keys and restarts
+    /// the relays.
     pub fn set_link(&mut self, now: Instant, node: NodeId, boot: BootId, address: SocketAddr) {
         if let Some(link) = self.links.get_mut(&node)
             && link.remote.boot == boot
@@ -428,7 +432,7 @@ impl Router {
             link.address = address;
             link.is_removed = false;
             self.renew_detours(now, node);
-            self.timers.hurry();
+            self.timers.run_soon();
             return;
         }
         if node == self.config.node || self.links.len() >= LINKS_MAX {
@@ -448,19 +452,19 @@ impl Router {
         self.tags.insert(tag, node);
         self.renew_detours(now, node);
         self.restart_relays(now, node);
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// Another node is gone.
+    /// Disables the link to a node and resets its relays.
     pub fn remove_link(&mut self, now: Instant, node: NodeId) {
         if let Some(link) = self.links.get_mut(&node) {
             link.is_removed = true;
             self.restart_relays(now, node);
-            self.timers.hurry();
+            self.timers.run_soon();
         }
     }
 
-    /// A track is to be sent to another node, as soon as that node asks.
+    /// Adds a relay to another node. Packets flow once that node requests layers.
     pub fn relay_to(&mut self, now: Instant, track: &TrackSid, node: NodeId) {
         let key = self.track_or_new(track, Kind::Video);
         let known = &mut self.tracks[key];
@@ -469,27 +473,27 @@ impl Router {
         }
     }
 
-    /// Stops that.
+    /// Stops relaying a track to a node.
     pub fn stop_relay_to(&mut self, _now: Instant, track: &TrackSid, node: NodeId) {
         let Some(&key) = self.by_sid.get(track) else {
             return;
         };
         self.tracks[key].remove_outbound(node);
         self.remove_if_unused(key);
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// A track comes from another node. A lower epoch than seen before is ignored.
+    /// Sets another node as a track's source. Does nothing if `epoch` is stale.
     pub fn relay_from(&mut self, now: Instant, track: &TrackInfo, node: NodeId, epoch: Epoch) {
         let key = self.track_or_new(&track.sid, track.kind);
         self.expect_relay(now, key, track, node, epoch);
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// A decrypted RTP packet from a peer. Subscribers get it with [`Self::forward`].
+    /// Handles a decrypted RTP packet from a peer. [`Self::forward`] then sends it to subscribers.
     ///
     /// # Errors
-    /// Why it was not used; it has been counted in [`Stats::discards`].
+    /// The discard reason, already counted in [`Stats::discards`].
     pub fn handle_rtp<W: Wire>(
         &mut self,
         now: Instant,
@@ -501,10 +505,11 @@ impl Router {
         self.counted(result)
     }
 
-    /// A decrypted RTCP (compound) packet from a peer. `arrived` is before `now` if it has waited in a socket.
+    /// Handles a decrypted compound RTCP packet. `arrived` precedes `now` if the packet waited in a
+    /// socket buffer.
     ///
     /// # Errors
-    /// Why the rest of it was not used; it has been counted.
+    /// The reason for discarding the rest of the packet, already counted.
     pub fn handle_rtcp<W: Wire>(
         &mut self,
         now: Instant,
@@ -517,11 +522,11 @@ impl Router {
         self.counted(result)
     }
 
-    /// A sealed relay packet from another node. Its source address means nothing, only its key.
-    /// Subscribers get what it carries with [`Self::forward`].
+    /// Handles a sealed relay packet. The key identifies the sender; the source address is ignored.
+    /// [`Self::forward`] then sends its media to subscribers.
     ///
     /// # Errors
-    /// Why it was not used; it has been counted.
+    /// The discard reason, already counted.
     pub fn handle_relay<W: Wire>(
         &mut self,
         now: Instant,
@@ -540,13 +545,13 @@ impl Router {
         result
     }
 
-    /// The client's datagram in the relay packet that was taken last, if it held one: from which node, whose
-    /// it is, and where in the packet it lies in plain.
+    /// Takes the proxied datagram of the last relay packet, if any. Returns its source node, header
+    /// and plaintext byte range.
     pub fn take_proxied(&mut self) -> Option<(NodeId, ProxyHeader, Range<usize>)> {
         self.proxied.take()
     }
 
-    /// Gives a client's datagram to another node; nothing happens if that is gone.
+    /// Sends a proxied client datagram to another node. Does nothing without a link.
     pub fn carry<W: Wire>(
         &mut self,
         node: NodeId,
@@ -559,24 +564,24 @@ impl Router {
         }
     }
 
-    /// Whether another node can be sent to.
+    /// Returns whether a usable link to `node` exists.
     #[must_use]
     pub fn has_link(&self, node: NodeId) -> bool {
         self.links.get(&node).is_some_and(|link| !link.is_removed)
     }
 
-    /// Does what is due: feedback, retries, reports, selection.
+    /// Runs due timers: feedback, retries, reports and layer selection.
     pub fn handle_timeout<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         self.run_timers(now, now, wire);
     }
 
-    /// When `handle_timeout` wants to be called; `None`: nothing pending. May lie in the past after
-    /// a command or packet: what it caused is sent then.
+    /// Returns when to call `handle_timeout`, or `None` if idle. The deadline may be in the past
+    /// after a command or packet.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let is_idle = self.tracks.is_empty() && self.peers.values().all(Peer::is_idle);
-        if is_idle && !self.timers.is_hurried() {
-            // Pings go out with a tick.
+        if is_idle && !self.timers.is_urgent() {
+            // Pings are sent only on a tick.
             let links = self.links.values().filter(|link| !link.is_removed);
             let ping = links.map(Link::next_ping).min()?;
             return Some(ping.max(self.timers.next()));
@@ -584,12 +589,12 @@ impl Router {
         Some(self.timers.next())
     }
 
-    /// Something that happened; call until `None`.
+    /// Returns the next event. Call it until it returns `None`.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// A track as known here.
+    /// Returns a view of a track, if it exists on this shard.
     #[must_use]
     pub fn track(&self, track: &TrackSid) -> Option<TrackView<'_>> {
         let known = &self.tracks[*self.by_sid.get(track)?];
@@ -600,10 +605,10 @@ impl Router {
         })
     }
 
-    /// Counters and states for metrics and the admin interface. Allocates: not for the hot path.
+    /// Collects statistics for metrics and the admin API. Allocates, so keep it off the hot path.
     #[must_use]
     pub fn stats(&self, now: Instant) -> Stats {
-        self.snapshot(now)
+        self.collect_stats(now)
     }
 }
 

@@ -1,12 +1,12 @@
-//! Which layer a subscriber is to get.
+//! Simulcast layer selection.
 
 use flotilla_model::track::Quality;
 
-/// Most layers of a track.
+/// Maximum number of layers in a track.
 pub const LAYERS_MAX: usize = 3;
 
-/// The best live layer up to `wanted`; the lowest live one if all are better than wanted; `None` if
-/// no layer is live or nothing is wanted. `layers`: quality and liveness, lowest first.
+/// Returns the best live layer up to `wanted`, or else the lowest live layer. Returns `None` if no
+/// layer is live or `wanted` is `Off`. `layers` yields quality and liveness, lowest first.
 #[must_use]
 pub fn choose(layers: impl Iterator<Item = (Quality, bool)>, wanted: Quality) -> Option<usize> {
     if wanted == Quality::Off {
@@ -40,7 +40,7 @@ pub fn better(a: Quality, b: Quality) -> Quality {
     }
 }
 
-/// One step down, never off.
+/// Returns the next lower quality, stopping at `Low`.
 #[must_use]
 pub fn step_down(quality: Quality) -> Quality {
     match quality {
@@ -50,7 +50,7 @@ pub fn step_down(quality: Quality) -> Quality {
     }
 }
 
-/// One step up.
+/// Returns the next higher quality, stopping at `High`.
 #[must_use]
 pub fn step_up(quality: Quality) -> Quality {
     match quality {
@@ -66,7 +66,7 @@ mod tests {
     use Quality::{High, Low, Medium, Off};
 
     #[test]
-    fn the_best_live_layer_up_to_the_wanted_quality() {
+    fn choose_picks_the_best_live_layer_up_to_the_desired_quality() {
         let all = [(Low, true), (Medium, true), (High, true)];
         assert_eq!(choose(all.into_iter(), High), Some(2));
         assert_eq!(choose(all.into_iter(), Medium), Some(1));
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn off_is_below_low() {
+    fn quality_off_ranks_below_low() {
         assert_eq!(better(Off, Low), Low);
         assert_eq!(better(High, Off), High);
         assert_eq!(better(Low, Medium), Medium);

@@ -1,7 +1,7 @@
-//! One track on its way to one peer: the compact record that fan-out walks over.
+//! The state for forwarding one track to one peer.
 //!
-//! Lives in its track's list, ordered by peer, so that a packet's fan-out reads memory front to
-//! back. What is not needed per packet (history, reports, budgets) sits behind one pointer.
+//! A track stores its subscriptions contiguously, sorted by peer, so fan-out reads memory
+//! sequentially. Rarely used state (history, reports, budgets) is boxed.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,10 @@ use crate::codec::Codec;
 use crate::command::{PeerId, Settings};
 use crate::forward::parameters::SendSection;
 use crate::forward::rewrite::{
-    Shared, Template, abs_send_time, write_blank, write_media, write_repair,
+    SharedPacket, Template, abs_send_time, write_blank, write_media, write_repair,
 };
 use crate::forward::select::lower;
-use crate::forward::{Outlet, Wire};
+use crate::forward::{RtpSink, Wire};
 use crate::receive::report::{SenderClock, to_ticks};
 use crate::receive::ring::{Ring, Stored};
 use crate::receive::stream::Stream;
@@ -27,79 +27,79 @@ use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};
 use crate::takeover::snapshot::{JUMP, SentStream};
 
-/// No layer.
+/// Sentinel layer index meaning that no layer is selected.
 pub const NO_LAYER: u8 = u8::MAX;
-/// Sender clocks that disagree with the time of arrival by more than this are not trusted.
+/// Maximum deviation from arrival time at which sender reports are still used to align timestamps.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3);
-/// Packets without content for a muted track, and the time to the second one; it doubles each time,
-/// so that the last one comes after six seconds. In a large call most tracks are muted: more packets
-/// would be a burst at every join.
+/// Number of blank packets for a new subscription to a muted track. Their interval doubles,
+/// spanning six seconds. More would cause a burst at each join of a large room.
 const BLANKS_MAX: u8 = 8;
 const BLANK_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of Opus silence frames sent after a mute. They end the decoder's comfort noise.
 const SILENCE_FRAMES: u8 = 5;
 /// Duration of one silence frame.
 const SILENCE_DURATION: Duration = Duration::from_millis(20);
-/// Round trip assumed until the subscriber reports.
+/// Assumed RTT until the subscriber's first receiver report.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
 /// A subscription. The fields before `cold` are read for every packet or at every tick.
 pub struct Subscription {
-    /// Subscriber.
+    /// The subscribing peer.
     pub peer: PeerId,
     /// Layer being forwarded.
     layer: u8,
-    /// Layer to be forwarded from its next key frame on.
+    /// Layer to switch to at its next key frame.
     pub target: u8,
     /// A section is negotiated and the peer is connected.
     is_ready: bool,
     is_started: bool,
-    /// Its stream began at another node.
+    /// Whether the stream was restored from a previous home.
     is_restored: bool,
-    /// The hot template carries the mid; the other one lies in the cold part.
+    /// Whether `template` includes the mid extension. `Cold` holds the other variant.
     has_mid: bool,
     segment: Segment,
-    /// Received number after the newest one forwarded.
+    /// Next expected inbound sequence number.
     next: u64,
-    /// Highest number sent.
+    /// Highest extended sequence number sent.
     last_sent: u64,
     last_timestamp: u32,
     last_picture: u16,
     last_tl0: u8,
     template: Template,
     last_arrived: Instant,
-    /// Packets sent for the first time.
+    /// Packets sent, excluding retransmissions.
     pub packets: u64,
-    /// Bytes of those.
+    /// Bytes sent, excluding retransmissions.
     pub bytes: u64,
-    /// Packets without content sent.
+    /// Number of blank packets sent before the first media packet.
     blanks: u8,
     /// Number of silence frames still to send after a mute.
     silence_frames: u8,
-    /// What is wanted.
+    /// The subscriber's track settings.
     pub settings: Settings,
-    /// Bound by the peer's path: see [`crate::send::congestion`].
+    /// Quality limit set by [`crate::send::congestion`].
     pub cap: Quality,
-    /// When the next sender report is due; `None`: at once.
+    /// When the next sender report is due. `None` means immediately.
     pub report_at: Option<Instant>,
-    /// The rest.
+    /// State that is not needed for every packet.
     pub cold: Box<Cold>,
 }
 
-/// The part of a subscription that packets do not touch.
+/// Subscription state outside the per-packet hot path.
 pub struct Cold {
-    /// Reports to and from the subscriber.
+    /// State of RTCP sender and receiver reports.
     pub reports: Reports,
-    /// Sequence numbers it asked for.
+    /// Number of packets that the subscriber requested by NACK.
     pub nacks: u64,
-    /// Key frames it asked for.
+    /// Number of key frame requests from the subscriber.
     pub plis: u64,
-    /// Layer switches, the first start not counted.
+    /// Number of layer switches, excluding the initial selection.
     pub switches: u64,
-    /// Budget of retransmissions.
+    /// Retransmission rate limiter.
     pub retransmissions: Retransmissions,
     history: History,
-    /// The template with the mid, once it is no longer needed; before, the one without.
+    /// The inactive header template: with the mid extension if the active one lacks it, and vice
+    /// versa.
     other: Template,
     repair: Option<Template>,
     repair_sequence: u16,
@@ -107,28 +107,29 @@ pub struct Cold {
     codec: Codec,
     connected: bool,
     is_stalled: bool,
-    /// When the next packet without content is due.
+    /// When the next blank packet is due.
     blank_at: Instant,
 }
 
-/// Memory of a subscription outside its `Box`, in bytes: what fan-out reads per subscriber.
+/// Size in bytes of the subscription state that fan-out reads per subscriber.
 pub const HOT_LEN: usize = size_of::<Subscription>();
 const _: () = assert!(HOT_LEN <= 512, "the hot record outgrew its cache lines");
 
-/// Random numbers a subscription starts with.
+/// Random initial sequence numbers of a subscription.
 #[derive(Clone, Copy, Debug)]
-pub struct Start {
-    /// First sequence number less one; below 2^15, so that SRTP's index is never in doubt.
+pub struct InitialSequences {
+    /// The first sequence number minus one. It is masked to 15 bits, so the SRTP rollover counter
+    /// is unambiguous.
     pub sequence: u16,
-    /// First sequence number of retransmissions.
+    /// First sequence number of the RTX stream.
     pub repair_sequence: u16,
 }
 
 impl Subscription {
-    /// A subscription that has no section yet.
+    /// Creates a subscription without a negotiated section.
     #[must_use]
-    pub fn new(now: Instant, peer: PeerId, settings: Settings, start: Start) -> Self {
-        let nothing = Template::nothing();
+    pub fn new(now: Instant, peer: PeerId, settings: Settings, start: InitialSequences) -> Self {
+        let placeholder = Template::placeholder();
         Self {
             peer,
             layer: NO_LAYER,
@@ -143,7 +144,7 @@ impl Subscription {
             last_timestamp: 0,
             last_picture: 0,
             last_tl0: 0,
-            template: nothing,
+            template: placeholder,
             last_arrived: now,
             packets: 0,
             bytes: 0,
@@ -159,7 +160,7 @@ impl Subscription {
                 switches: 0,
                 retransmissions: Retransmissions::default(),
                 history: History::default(),
-                other: nothing,
+                other: placeholder,
                 repair: None,
                 repair_sequence: start.repair_sequence & 0x7fff,
                 section: None,
@@ -171,32 +172,32 @@ impl Subscription {
         }
     }
 
-    /// Layer being forwarded; [`NO_LAYER`]: none.
+    /// Returns the layer being forwarded, or [`NO_LAYER`].
     #[must_use]
     pub fn layer(&self) -> u8 {
         self.layer
     }
 
-    /// The layer being forwarded and the target, a bit each.
+    /// Returns a bitmask of the current and target layers.
     #[must_use]
     pub fn layers(&self) -> u8 {
         let bit = |layer: u8| if layer == NO_LAYER { 0 } else { 1 << layer };
         bit(self.layer) | bit(self.target)
     }
 
-    /// It can send: negotiated, connected, enabled.
+    /// Returns whether the subscription is negotiated, connected and enabled.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.is_ready && self.settings.enabled && self.settings.quality != Quality::Off
     }
 
-    /// SSRC it sends under, if negotiated.
+    /// Returns the outbound SSRC, if negotiated.
     #[must_use]
     pub fn ssrc(&self) -> Option<u32> {
         self.cold.section.as_ref().map(|section| section.ssrc)
     }
 
-    /// Best quality it may get now.
+    /// Returns the requested quality, limited by the congestion cap.
     #[must_use]
     pub fn wanted(&self) -> Quality {
         if self.settings.enabled {
@@ -206,9 +207,9 @@ impl Subscription {
         }
     }
 
-    /// Binds it to a negotiated section. Another SSRC, payload type or extension starts anew: what
-    /// was sent before can no longer be rebuilt.
-    pub fn set_section(&mut self, section: Option<&SendSection>, start: Start) {
+    /// Binds the subscription to a negotiated section. Any change clears the retransmission
+    /// history, because earlier packets can no longer be rebuilt.
+    pub fn set_section(&mut self, section: Option<&SendSection>, start: InitialSequences) {
         if self.cold.section.as_ref() == section {
             return;
         }
@@ -244,8 +245,8 @@ impl Subscription {
         self.update_ready();
     }
 
-    /// How far its stream was sent. SRTP indices are those before the first packet: whoever protects
-    /// knows better after it. `None` without a section.
+    /// Returns the stream's send position, or `None` without a section. The indices lack the
+    /// rollover counter; after the first packet, the SRTP context is authoritative.
     #[must_use]
     pub fn sent(&self, now: Instant, track: &TrackSid) -> Option<SentStream> {
         let section = self.cold.section.as_ref()?;
@@ -265,13 +266,13 @@ impl Subscription {
         })
     }
 
-    /// Goes on with a stream of another node where it was, [`JUMP`] packets later. Has no effect under
-    /// another SSRC.
+    /// Resumes a previous home's stream, skipping [`JUMP`] sequence numbers. Does nothing if the
+    /// SSRC differs.
     pub fn restore(&mut self, now: Instant, from: &SentStream) {
         if self.ssrc() != Some(from.ssrc) || self.packets > 0 {
             return;
         }
-        // Only the low half is sent; the rollover counter is SRTP's.
+        // Keep only the 16-bit sequence number. The SRTP context tracks the rollover counter.
         self.last_sent = (1 << 16) + (from.index + JUMP) % (1 << 16);
         self.cold.repair_sequence = ((from.repair_index + JUMP) as u16).wrapping_add(1);
         let Some(age_ms) = from.age_ms else {
@@ -285,19 +286,19 @@ impl Subscription {
         self.is_restored = true;
     }
 
-    /// Its client has been sent something, here or at the node before.
+    /// Returns whether this node or a previous home has sent a packet on this stream.
     #[must_use]
     pub fn has_begun(&self) -> bool {
         self.packets > 0 || self.is_restored
     }
 
-    /// The peer's connection came up or went away.
+    /// Records whether the peer is connected. Disconnecting pauses forwarding.
     pub fn set_connected(&mut self, is_connected: bool) {
         self.cold.connected = is_connected;
         self.update_ready();
     }
 
-    /// Pauses while the peer's connection is congested. Packets from before are not sent again.
+    /// Pauses forwarding while the connection is congested, and clears the retransmission history.
     pub fn set_stalled(&mut self, is_stalled: bool) {
         if std::mem::replace(&mut self.cold.is_stalled, is_stalled) != is_stalled {
             self.update_ready();
@@ -313,7 +314,7 @@ impl Subscription {
         }
     }
 
-    /// Stops forwarding until a key frame of the target (audio: the next packet).
+    /// Stops forwarding until the target layer's next key frame, or the next audio packet.
     pub fn pause(&mut self) {
         if self.layer != NO_LAYER {
             self.close_segment();
@@ -321,29 +322,29 @@ impl Subscription {
         }
     }
 
-    /// Round trip to the subscriber.
+    /// Returns the RTT to the subscriber.
     #[must_use]
     pub fn rtt(&self) -> Duration {
         self.cold.reports.rtt().unwrap_or(RTT_DEFAULT)
     }
 
-    /// It can take packets of this codec.
+    /// Returns whether the subscriber negotiated this codec.
     #[must_use]
     pub fn accepts(&self, codec: Codec) -> bool {
         self.cold.codec == codec
     }
 
-    /// The layer, in this generation, is being forwarded.
+    /// Returns whether this generation of this layer is being forwarded.
     #[inline]
     #[must_use]
     pub fn is_on(&self, layer: u8, generation: u32) -> bool {
         self.layer == layer && self.segment.generation == generation
     }
 
-    /// Sends a packet of the layer being forwarded. Returns whether it was the subscription's very
-    /// first.
+    /// Forwards a packet of the current layer. Returns whether it is the subscription's first media
+    /// packet.
     #[inline]
-    pub fn forward(&mut self, packet: &Shared<'_>, outlet: &mut impl Outlet) -> bool {
+    pub fn forward(&mut self, packet: &SharedPacket<'_>, sink: &mut impl RtpSink) -> bool {
         let sequence = packet.stored.sequence;
         if sequence >= self.next {
             if packet.stored.is_padding() && sequence == self.next {
@@ -352,26 +353,26 @@ impl Subscription {
             }
             self.next = sequence + 1;
             self.advance(packet.stored);
-            self.send(packet, self.segment, outlet)
+            self.send(packet, self.segment, sink)
         } else if self.segment.contains(sequence) {
-            self.send(packet, self.segment, outlet)
+            self.send(packet, self.segment, sink)
         } else {
             let Segment {
                 layer, generation, ..
             } = self.segment;
-            self.forward_late(layer, generation, packet, outlet);
+            self.forward_late(layer, generation, packet, sink);
             false
         }
     }
 
-    /// Sends a packet that fills a gap left in an earlier segment, of whatever layer.
+    /// Forwards a late packet that fills a gap in an earlier segment of any layer.
     #[cold]
     pub fn forward_late(
         &mut self,
         layer: u8,
         generation: u32,
-        packet: &Shared<'_>,
-        outlet: &mut impl Outlet,
+        packet: &SharedPacket<'_>,
+        sink: &mut impl RtpSink,
     ) {
         let found = self
             .cold
@@ -381,7 +382,7 @@ impl Subscription {
         if let Some(segment) = found
             && self.is_active()
         {
-            self.send(packet, segment, outlet);
+            self.send(packet, segment, sink);
         }
     }
 
@@ -399,10 +400,15 @@ impl Subscription {
     }
 
     #[inline]
-    fn send(&mut self, packet: &Shared<'_>, segment: Segment, outlet: &mut impl Outlet) -> bool {
+    fn send(
+        &mut self,
+        packet: &SharedPacket<'_>,
+        segment: Segment,
+        sink: &mut impl RtpSink,
+    ) -> bool {
         let template = self.template_of(&segment);
         let mut sent = 0;
-        outlet.send(|buffer| {
+        sink.send(|buffer| {
             sent = write_media(buffer, template, &segment, packet);
             sent
         });
@@ -419,8 +425,8 @@ impl Subscription {
         }
     }
 
-    /// Tells the subscriber the publisher's clock in its own stream's numbers (RFC 3550 §6.4.1).
-    /// `stream` is the forwarded one. Nothing is sent before that has a clock.
+    /// Sends a sender report with the publisher's clock mapped to outbound RTP time (RFC 3550
+    /// §6.4.1). Does nothing until `stream` has a sender clock.
     pub fn send_report<W: Wire>(&mut self, now: Instant, stream: &Stream, wire: &mut W) {
         let is_current = stream.generation == self.generation();
         let clock = stream.clock.as_ref().filter(|_| is_current);
@@ -451,9 +457,11 @@ impl Subscription {
         }
     }
 
-    /// For a track that is muted before its first packet: clients like LiveKit's for Go show it only
-    /// once a packet has arrived. Sends a few without content, further and further apart, since the
-    /// first ones may be lost or come before the client is ready. Media goes on behind them.
+    /// Sends a blank packet for a muted track, if one is due.
+    ///
+    /// Some clients, such as LiveKit's Go SDK, report a track only after its first packet. New
+    /// subscriptions therefore get several blank packets with exponential backoff. Running Opus
+    /// subscriptions get their scheduled silence frames.
     pub fn send_blank<W: Wire>(&mut self, now: Instant, epoch: Instant, wire: &mut W) {
         let is_waiting = !self.is_started && !self.is_restored && self.blanks < BLANKS_MAX;
         if !(is_waiting || self.silence_frames > 0) || now < self.cold.blank_at || !self.is_active()
@@ -470,8 +478,8 @@ impl Subscription {
             self.cold.blank_at = now + SILENCE_DURATION;
             self.silence_frames -= 1;
         }
-        let passed = now.saturating_duration_since(self.last_arrived);
-        let ticks = to_ticks(passed, section.clock_rate).max(1);
+        let elapsed = now.saturating_duration_since(self.last_arrived);
+        let ticks = to_ticks(elapsed, section.clock_rate).max(1);
         self.last_sent += 1;
         self.last_timestamp = self.last_timestamp.wrapping_add(ticks);
         self.last_arrived = now;
@@ -484,7 +492,7 @@ impl Subscription {
         self.packets += 1;
     }
 
-    /// Leaves out a packet without media: the numbers behind it move up.
+    /// Drops a padding packet and adjusts the sequence offset, so that it leaves no gap.
     fn skip(&mut self) {
         if self.segment.first == self.next {
             self.segment.first += 1;
@@ -506,10 +514,9 @@ impl Subscription {
         }
     }
 
-    /// Switches to (or starts with) a layer at the packet numbered `start`, which begins a frame
-    /// that needs no other, and sends everything of the layer from there on that is here. `before`
-    /// is the stream forwarded last, if its clock still means something. Returns whether this was
-    /// the subscription's first packet.
+    /// Switches to a layer at the key frame beginning at `start`, and forwards its buffered
+    /// packets. `before` is the previously forwarded stream, for timestamp alignment. Returns
+    /// whether this sent the subscription's first media packet.
     pub fn switch(
         &mut self,
         layer: u8,
@@ -517,7 +524,7 @@ impl Subscription {
         before: Option<&Stream>,
         start: u64,
         epoch: Instant,
-        outlet: &mut impl Outlet,
+        sink: &mut impl RtpSink,
     ) -> bool {
         let Some(first) = stream.ring.find(start).copied() else {
             return false;
@@ -554,22 +561,22 @@ impl Subscription {
         self.next = start;
         let mut is_first = false;
         for sequence in start..=stream.highest().unwrap_or(start) {
-            if let Some(packet) = Shared::find(&stream.ring, sequence, epoch) {
-                is_first |= self.forward(&packet, outlet);
+            if let Some(packet) = SharedPacket::find(&stream.ring, sequence, epoch) {
+                is_first |= self.forward(&packet, sink);
             }
         }
         is_first
     }
 
-    /// Timestamp to send for the first packet of another layer, so that the picture's clock goes
-    /// on: by the sender reports of both layers if they are known, else by the time that passed
-    /// between arrivals. Always later than what was sent.
+    /// Returns the outbound timestamp of the first packet after a layer switch. Uses both layers'
+    /// sender reports if available, otherwise arrival times. The result always exceeds the last
+    /// timestamp sent.
     fn align(&self, first: &Stored, stream: &Stream, before: Option<&Stream>) -> u32 {
         let clock_rate = stream.clock_rate;
-        let passed = first.arrived.saturating_duration_since(self.last_arrived);
+        let elapsed = first.arrived.saturating_duration_since(self.last_arrived);
         let by_arrival = self
             .last_timestamp
-            .wrapping_add(to_ticks(passed, clock_rate));
+            .wrapping_add(to_ticks(elapsed, clock_rate));
         let is_same = before.is_some_and(|before| {
             std::ptr::eq(before, stream) && self.segment.generation == stream.generation
         });
@@ -600,7 +607,7 @@ impl Subscription {
         Some(timestamp.wrapping_add(self.segment.timestamp_offset))
     }
 
-    /// Layer that the newest segment came from, for its clock.
+    /// Returns the most recently forwarded layer, even while paused.
     #[must_use]
     pub fn last_layer(&self) -> Option<usize> {
         self.segment
@@ -608,7 +615,7 @@ impl Subscription {
             .then_some(usize::from(self.segment.layer))
     }
 
-    /// RTP time of the subscription that corresponds to a layer's.
+    /// Maps an inbound RTP timestamp to the outbound one.
     #[must_use]
     pub fn timestamp_of(&self, received: u32) -> u32 {
         received.wrapping_add(self.segment.timestamp_offset)
@@ -620,8 +627,8 @@ impl Subscription {
         self.segment.generation
     }
 
-    /// Leaves out the mid from now on: the subscriber has reported, so it knows the SSRC. Headers
-    /// of one segment are all alike.
+    /// Stops sending the mid extension, once a receiver report shows that the SSRC is known. Starts
+    /// a new segment, because each segment has one header layout.
     pub fn drop_mid(&mut self) {
         if !self.has_mid || self.cold.section.is_none() {
             return;
@@ -635,7 +642,7 @@ impl Subscription {
         }
     }
 
-    /// Sends a packet again that the subscriber lacks, from the layers' rings.
+    /// Retransmits a NACKed packet if it is still buffered and the budget allows it.
     pub fn retransmit<'r, W: Wire>(
         &mut self,
         now: Instant,
@@ -659,7 +666,7 @@ impl Subscription {
             return;
         };
         let packet = segment.received(sent).and_then(|received| {
-            Shared::find(ring(segment.layer, segment.generation)?, received, epoch)
+            SharedPacket::find(ring(segment.layer, segment.generation)?, received, epoch)
         });
         let Some(packet) = packet else {
             return;

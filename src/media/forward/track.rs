@@ -1,8 +1,7 @@
-//! A track on this shard: its layers, who gets it, and what of it is wanted.
+//! A track on this shard, with its layers, subscriptions and relays.
 //!
-//! A track exists as soon as anything refers to it (a publication, a route, a subscriber), so that
-//! commands may come in any order. A layer's index is its quality, on every node: relays need not
-//! agree on rid names.
+//! The first publication, route or subscription creates the track, so commands may arrive in any
+//! order. A layer's index is its quality on every node, so relays need no rids.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,10 +13,10 @@ use flotilla_model::track::{Encryption, Kind, Quality, Track as TrackInfo, Track
 use crate::command::PeerId;
 use crate::event::Event;
 use crate::fetch::fetch;
-use crate::forward::rewrite::Shared;
+use crate::forward::rewrite::SharedPacket;
 use crate::forward::select::{LAYERS_MAX, better, choose};
 use crate::forward::subscription::{NO_LAYER, Subscription};
-use crate::forward::{Outlet, Wire};
+use crate::forward::{RtpSink, Wire};
 use crate::index::IdMap;
 use crate::receive::audio_level::AudioLevel;
 use crate::receive::nack::Reordering;
@@ -29,167 +28,167 @@ use crate::stats::{TrackSource, Traffic};
 
 mod traffic;
 
-/// A layer of several counts as silent after this: longer than the pauses of a slow screen share.
-const SILENT_AFTER: Duration = Duration::from_millis(1_200);
-/// A lower quality is reported only after this: people switch back, and publishers take seconds to
-/// bring a layer up again.
+/// Inactivity timeout of a simulcast layer. It exceeds the frame interval of a slow screen share.
+const LAYER_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// Delay before reporting a lower desired quality. Subscribers often switch back, and publishers
+/// need seconds to restart a layer.
 const LOWER_AFTER: Duration = Duration::from_secs(5);
-/// A relay whose receiver says nothing for so long stops.
-pub const RELAY_SILENT_AFTER: Duration = Duration::from_secs(3);
-/// How long a sender report that is due waits for a frame of its stream.
+/// A relay stops after this time without a request from the downstream node.
+pub const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time that a due sender report waits to be batched with a frame.
 const REPORT_GRACE: Duration = Duration::from_millis(100);
-/// Packets of a track that wait for [`Track::fan_out`]: more than a frame usually has, and far fewer
-/// than a ring holds.
+/// Maximum number of packets pending [`Track::fan_out`]. It exceeds a typical frame and is far
+/// below the ring capacity.
 pub const WAITING_MAX: usize = 32;
-/// Subscribers that are served while the state of a later one is loaded.
-const AHEAD: usize = 2;
-/// Subscribers whose peers are looked up in a row.
-const LOCATED: usize = 16;
-/// How far packets of a client overtake each other.
+/// Prefetch distance during fan-out, in subscriptions.
+const PREFETCH_DISTANCE: usize = 2;
+/// Number of peers looked up in one batch during fan-out.
+const LOOKUP_BATCH: usize = 16;
+/// Reordering tolerance for packets from a client.
 pub const REORDER_CLIENT: Reordering = Reordering {
     time: Duration::from_millis(10),
     packets: 3,
 };
-/// How far packets between nodes do: bursts take several paths there.
+/// Reordering tolerance between nodes, where a burst may take several network paths.
 pub const REORDER_RELAY: Reordering = Reordering {
     time: Duration::from_millis(15),
     packets: 24,
 };
 
-/// One layer.
+/// One simulcast layer of a track, or its only stream.
 pub struct Layer {
-    /// Rid under which the publisher sends it; empty without simulcast.
+    /// The layer's rid; empty without simulcast.
     pub rid: String,
     /// Declared by the publisher (or seen on a relay).
     pub is_declared: bool,
-    /// Packets arrive, or would if they were asked for.
+    /// Whether the publisher is sending this layer, even if it is not relayed here.
     pub is_live: bool,
-    /// Its packets.
+    /// Receive state and packet buffer.
     pub stream: Stream,
-    /// Generation at the node it is relayed from, once known.
+    /// The stream's generation at the upstream node, once known.
     pub remote_generation: Option<u8>,
 }
 
-/// A track being sent to another node.
+/// State of a track's relay to a downstream node.
 pub struct Outbound {
-    /// To which.
+    /// The downstream node.
     pub node: NodeId,
-    /// Layers it wants, a bit each.
+    /// Bitmask of the requested layers.
     pub layers: u8,
-    /// Best quality wanted there.
+    /// Highest quality that the downstream node needs.
     pub quality: Quality,
-    /// When it last said so.
-    pub heard: Option<Instant>,
-    /// When it is told the track's state next.
+    /// When the last layer request arrived.
+    pub last_request: Option<Instant>,
+    /// When the next status message is due.
     pub status_at: Instant,
-    /// Packets sent for the first time.
+    /// Packets relayed, excluding retransmissions.
     pub packets: u64,
-    /// Their payload bytes.
+    /// Payload bytes relayed, excluding retransmissions.
     pub bytes: u64,
-    /// Budget of retransmissions, per layer.
+    /// Retransmission rate limiter of each layer.
     pub retransmissions: [Retransmissions; LAYERS_MAX],
 }
 
-/// State of a track that comes from another node.
+/// State of a track's relay from an upstream node.
 #[derive(Debug)]
 pub struct Inbound {
-    /// Layers asked for, a bit each.
-    pub asked: u8,
-    /// When to ask next.
-    pub ask_at: Instant,
-    /// Layers live at the other node, once it has told.
+    /// Bitmask of the layers last requested.
+    pub requested: u8,
+    /// When the next layer request is due.
+    pub request_at: Instant,
+    /// Bitmask of the upstream node's live layers, once reported.
     pub live: Option<u8>,
-    /// How often it was asked without effect.
-    pub repeated: u32,
-    /// Somebody here is in the middle of a picture.
-    pub in_haste: bool,
+    /// Number of requests sent before the first packet, for backoff.
+    pub retries: u32,
+    /// Whether key frame requests are urgent, because a subscriber's video was interrupted.
+    pub is_urgent: bool,
 }
 
-/// What of a track is wanted, as reported to the publisher.
+/// The desired quality reported to the publisher (dynacast).
 #[derive(Debug)]
-pub struct Wanted {
-    /// Quality last reported; at first the publisher sends everything.
+pub struct DesiredQuality {
+    /// Last reported quality. Initially `High`, because publishers start with all layers.
     pub reported: Quality,
-    /// When a lower one is to be reported.
+    /// When a pending decrease will be reported.
     pub lower_at: Option<Instant>,
 }
 
-/// A track.
+/// A local or relayed track.
 pub struct Track {
-    /// Its sid.
+    /// The track's sid.
     pub sid: TrackSid,
-    /// Its name on relays, with the highest epoch seen.
+    /// The track's id in relay messages, with the highest epoch seen.
     pub reference: TrackRef,
     /// Audio or video.
     pub kind: Kind,
-    /// Where it comes from.
+    /// The publishing peer or upstream node.
     pub source: TrackSource,
-    /// Muted by its publisher.
+    /// Whether the publisher or the server API muted the track.
     pub is_muted: bool,
     /// Whether payloads are end-to-end encrypted.
     pub is_encrypted: bool,
-    /// Packets have arrived.
+    /// Whether a packet has arrived from the current source.
     pub is_started: bool,
-    /// Encodings as known.
+    /// The track's current encodings.
     pub codecs: Vec<TrackCodec>,
-    /// One for audio, three for video, by quality.
+    /// Layers indexed by quality: one for audio, three for video.
     pub layers: Vec<Layer>,
-    /// Subscribers, by peer.
+    /// Subscriptions, sorted by peer.
     pub subscriptions: Vec<Subscription>,
-    /// Packets that subscribers are still to get.
-    waiting: Vec<Waiting>,
-    /// The router has it among those with waiting packets.
+    /// Packets pending fan-out.
+    waiting: Vec<PendingPacket>,
+    /// Whether the track is in the router's fan-out queue.
     pub is_queued: bool,
-    /// The subscriber to go on with, if the wire was full before all had them.
+    /// The subscriber at which an interrupted fan-out resumes.
     resume: Option<PeerId>,
-    /// Nodes it is sent to.
+    /// Relays to downstream nodes.
     pub outbound: Vec<Outbound>,
-    /// If it is relayed here.
+    /// The relay from the upstream node, if the publisher is remote.
     pub inbound: Option<Inbound>,
-    /// Loudness.
+    /// Audio level meter.
     pub level: AudioLevel,
-    /// Loudness last reported.
+    /// Last reported audio level.
     pub level_reported: f32,
-    /// Live layers and mute state last told to other nodes.
-    pub status_told: (u8, bool),
-    /// Quality wanted.
-    pub wanted: Wanted,
-    /// Lost packets may be asked for.
+    /// Live layer bitmask and mute flag last reported to downstream nodes.
+    pub last_status: (u8, bool),
+    /// Desired quality as reported to the publisher.
+    pub wanted: DesiredQuality,
+    /// Whether the source supports NACK.
     pub has_nack: bool,
-    /// Key frames may be asked for.
+    /// Whether the source supports key frame requests.
     pub has_pli: bool,
     /// Traffic of removed layers, subscriptions and relays.
     ended: Traffic,
 }
 
-/// A packet in a layer's ring that subscribers are still to get.
+/// A buffered packet pending fan-out.
 #[derive(Clone, Copy)]
-struct Waiting {
+struct PendingPacket {
     layer: u8,
     generation: u32,
     sequence: u64,
-    /// Where a key frame begins that it completes so far.
+    /// First sequence number of this packet's key frame, if all packets in between have arrived.
     key_frame_start: Option<u64>,
-    /// Newer ones came before it.
+    /// Whether the packet arrived out of order.
     is_late: bool,
 }
 
-/// What fan-out needs besides the track.
-pub struct Surroundings<'a, W: Wire> {
-    /// Now.
+/// Router state that a track borrows for fan-out.
+pub struct FanOutContext<'a, W: Wire> {
+    /// The current time.
     pub now: Instant,
-    /// The router's start.
+    /// The router's start time.
     pub epoch: Instant,
-    /// Other nodes.
+    /// Relay links by remote node.
     pub links: &'a mut IdMap<NodeId, Link>,
-    /// Where packets go.
+    /// Packet output.
     pub wire: &'a mut W,
-    /// Where events go.
+    /// The router's event queue.
     pub events: &'a mut VecDeque<Event>,
 }
 
 impl Track {
-    /// A track that is only referred to so far.
+    /// Creates a track without a source.
     #[must_use]
     pub fn new(sid: TrackSid, kind: Kind) -> Self {
         let hash = hash_of(&sid);
@@ -211,8 +210,8 @@ impl Track {
             inbound: None,
             level: AudioLevel::default(),
             level_reported: 0.0,
-            status_told: (0, false),
-            wanted: Wanted {
+            last_status: (0, false),
+            wanted: DesiredQuality {
                 reported: Quality::High,
                 lower_at: None,
             },
@@ -224,7 +223,7 @@ impl Track {
         track
     }
 
-    /// Makes the layers anew, empty.
+    /// Sets the track's kind and replaces its layers with empty ones.
     fn set_kind(&mut self, kind: Kind, reordering: Reordering) {
         self.kind = kind;
         self.ended.add_layers(&self.layers);
@@ -242,7 +241,7 @@ impl Track {
             .enumerate()
             .map(|(index, quality)| {
                 let mut stream = Stream::new(*quality, reordering);
-                // Never a generation that a subscription may still refer to.
+                // Advance the generation, because subscriptions may still refer to the old one.
                 stream.generation = generations.get(index).map_or(0, |before| before + 1);
                 Layer {
                     rid: String::new(),
@@ -255,7 +254,7 @@ impl Track {
             .collect();
     }
 
-    /// Gives the track another source: what was received before is void.
+    /// Changes the track's source and discards all receive state.
     pub fn set_source(
         &mut self,
         now: Instant,
@@ -272,32 +271,32 @@ impl Track {
         self.set_kind(kind, reordering);
         self.inbound = match source {
             TrackSource::Relay(_) => Some(Inbound {
-                asked: 0,
-                ask_at: now,
+                requested: 0,
+                request_at: now,
                 live: None,
-                repeated: 0,
-                in_haste: false,
+                retries: 0,
+                is_urgent: false,
             }),
             TrackSource::Local(_) | TrackSource::Pending => None,
         };
         if self.subscriptions.iter().any(Subscription::has_begun) {
-            // They are in the middle of a picture.
+            // Running subscriptions are frozen until the new source sends a key frame.
             for layer in &mut self.layers {
                 layer.stream.key_frames.hasten();
             }
         }
     }
 
-    /// Its relay starts anew, maybe in a higher epoch: what was received or agreed before is void.
+    /// Resets the inbound relay state and sets the publisher's epoch.
     pub fn restart_relay(&mut self, epoch: u64) {
         self.reference.epoch = epoch;
         for layer in &mut self.layers {
             layer.remote_generation = None;
         }
         if let Some(inbound) = &mut self.inbound {
-            inbound.asked = 0;
+            inbound.requested = 0;
             inbound.live = None;
-            inbound.repeated = 0;
+            inbound.retries = 0;
         }
     }
 
@@ -341,7 +340,7 @@ impl Track {
         }
     }
 
-    /// Nothing refers to it.
+    /// Returns whether the track has no source, subscription or relay.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         self.source == TrackSource::Pending
@@ -349,36 +348,37 @@ impl Track {
             && self.outbound.is_empty()
     }
 
-    /// A peer's subscription.
+    /// Returns a peer's subscription.
     pub fn subscription_mut(&mut self, peer: PeerId) -> Option<&mut Subscription> {
         let index = self.find_subscription(peer).ok()?;
         self.subscriptions.get_mut(index)
     }
 
-    /// Where a peer's subscription is, or belongs.
+    /// Returns the index of a peer's subscription, or its insertion index as the error.
     pub fn find_subscription(&self, peer: PeerId) -> Result<usize, usize> {
         self.subscriptions
             .binary_search_by_key(&peer, |subscription| subscription.peer)
     }
 
-    /// A packet was accepted into a layer's ring: sends it to other nodes, and keeps it for the
-    /// subscribers until [`Self::fan_out`]. Returns whether the track has to be queued for that.
-    pub fn take<W: Wire>(
+    /// Relays an accepted packet and queues it for [`Self::fan_out`]. Returns whether the router
+    /// must add the track to its fan-out queue.
+    pub fn enqueue<W: Wire>(
         &mut self,
         layer: usize,
         accepted: &Accepted,
-        around: &mut Surroundings<'_, W>,
+        context: &mut FanOutContext<'_, W>,
     ) -> bool {
-        // Those who were served before the wire was full must not miss this one.
+        // Finish an interrupted fan-out first, or subscribers already served would miss this
+        // packet.
         if self.resume.is_some() || self.waiting.len() == WAITING_MAX {
-            self.fan_out_to_all(around.epoch, around.wire, around.events);
+            self.fan_out_to_all(context.epoch, context.wire, context.events);
         }
-        self.relay(layer, accepted, around);
+        self.relay(layer, accepted, context);
         if self.subscriptions.is_empty() {
             return false;
         }
         let stream = &self.layers[layer].stream;
-        self.waiting.push(Waiting {
+        self.waiting.push(PendingPacket {
             layer: layer as u8,
             generation: stream.generation,
             sequence: accepted.sequence,
@@ -392,10 +392,11 @@ impl Track {
         &mut self,
         layer: usize,
         accepted: &Accepted,
-        around: &mut Surroundings<'_, W>,
+        context: &mut FanOutContext<'_, W>,
     ) {
         let stream = &self.layers[layer].stream;
-        let Some(packet) = Shared::find(&stream.ring, accepted.sequence, around.epoch) else {
+        let Some(packet) = SharedPacket::find(&stream.ring, accepted.sequence, context.epoch)
+        else {
             return;
         };
         let reference = self.reference;
@@ -407,19 +408,20 @@ impl Track {
                     stream,
                     &packet,
                     accepted.is_repair,
-                    around,
+                    context,
                 );
             }
         }
     }
 
-    /// Datagrams that waiting packets are about to become.
+    /// Estimates the number of datagrams that fan-out will produce.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.waiting.len() * self.subscriptions.len()
     }
 
-    /// The newest waiting packet is video without the marker of a frame's end (RFC 3551 §5).
+    /// Returns whether the newest pending packet is video without the end-of-frame marker (RFC 3551
+    /// §5).
     #[must_use]
     pub fn awaits_end_of_frame(&self) -> bool {
         let newest = self.waiting.last().and_then(|waiting| {
@@ -429,9 +431,11 @@ impl Track {
         self.kind == Kind::Video && newest.is_some_and(|stored| !stored.marker)
     }
 
-    /// Sends what waits to everyone who gets it, one subscriber after the other: its record and keys
-    /// are read once for a whole frame, and the frame's datagrams lie back to back. Returns `false` if
-    /// the wire was full before all were served; the next call goes on from there.
+    /// Sends all pending packets, one subscriber at a time. This loads each subscriber's state once
+    /// per frame and keeps its datagrams adjacent.
+    ///
+    /// Returns `false` if the transmit queue filled up. The next call resumes at the same
+    /// subscriber.
     pub fn fan_out<W: Wire>(
         &mut self,
         epoch: Instant,
@@ -444,13 +448,13 @@ impl Track {
             *packet = layer
                 .map(|layer| &layer.stream)
                 .filter(|stream| stream.generation == waiting.generation)
-                .and_then(|stream| Shared::find(&stream.ring, waiting.sequence, epoch));
+                .and_then(|stream| SharedPacket::find(&stream.ring, waiting.sequence, epoch));
         }
         let from = self.resume.map_or(0, |peer| {
             self.subscriptions
                 .partition_point(|subscription| subscription.peer < peer)
         });
-        // With simulcast, most subscribers get none of these packets. Their peers are not touched.
+        // Skip subscribers of other simulcast layers without loading their peer state.
         let layers = (self.waiting.iter()).fold(0, |bits, waiting| bits | 1 << waiting.layer);
         let has_late = self.waiting.iter().any(|waiting| waiting.is_late);
         let is_served = |one: &Subscription| has_late || one.layers() & layers != 0;
@@ -473,9 +477,9 @@ impl Track {
                 frame,
                 &self.layers,
                 epoch,
-                &mut wire.outlet(peer),
+                &mut wire.sink(peer),
             );
-            // Behind a frame, a report leaves in the same GSO message.
+            // A sender report that follows a frame shares its GSO batch.
             if let Some((due, now)) = subscription.report_at.zip(arrived)
                 && due <= now
             {
@@ -493,7 +497,7 @@ impl Track {
         true
     }
 
-    /// Sends each subscription's first sender report, and those that no frame has taken along in time.
+    /// Sends each subscription's first sender report, and reports that waited too long for a frame.
     pub fn send_overdue_reports<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for subscription in &mut self.subscriptions {
             if subscription
@@ -511,12 +515,12 @@ impl Track {
         wire: &mut W,
         events: &mut VecDeque<Event>,
     ) {
-        let mut patient = Patient { wire };
-        self.fan_out(epoch, &mut patient, events);
+        let mut unbounded = Unbounded { wire };
+        self.fan_out(epoch, &mut unbounded, events);
     }
 
-    /// Decides which layers are live and what each subscription is to get, and asks for the key
-    /// frames that takes. Cheap; called by the timer and whenever something changes.
+    /// Updates layer liveness, selects each subscription's target layer, and requests key frames
+    /// for pending switches.
     pub fn select(&mut self, now: Instant) {
         self.update_live(now);
         let layers = &mut self.layers;
@@ -530,7 +534,7 @@ impl Track {
                 .iter()
                 .enumerate()
                 .map(|(index, layer)| (quality_of(index), layer.is_live));
-            // With nothing live (a pause of the publisher) everything stays as it is.
+            // Keep the target if no layer is live.
             let chosen = choose(live, subscription.wanted());
             if let Some(target) = chosen {
                 subscription.target = target as u8;
@@ -551,25 +555,25 @@ impl Track {
     }
 
     fn update_live(&mut self, now: Instant) {
-        let told = self.inbound.as_ref().and_then(|inbound| inbound.live);
+        let upstream_live = self.inbound.as_ref().and_then(|inbound| inbound.live);
         let is_recent = |layer: &Layer| {
             layer
                 .stream
                 .last_arrival
-                .is_some_and(|at| now.saturating_duration_since(at) < SILENT_AFTER)
+                .is_some_and(|at| now.saturating_duration_since(at) < LAYER_TIMEOUT)
         };
-        let somebody = self.layers.iter().any(is_recent);
+        let any_recent = self.layers.iter().any(is_recent);
         for (index, layer) in self.layers.iter_mut().enumerate() {
-            layer.is_live = match told {
-                Some(told) => told & 1 << index != 0,
-                // If all layers pause together the publisher pauses: keep what was.
-                None if !somebody => layer.is_live,
+            layer.is_live = match upstream_live {
+                Some(upstream_live) => upstream_live & 1 << index != 0,
+                // If all layers are idle, the publisher has paused. Keep the previous liveness.
+                None if !any_recent => layer.is_live,
                 None => is_recent(layer),
             };
         }
     }
 
-    /// Layers that somebody here or behind an outgoing relay needs now, a bit each.
+    /// Returns a bitmask of the layers that local subscribers or downstream nodes need.
     #[must_use]
     pub fn needed_layers(&self) -> u8 {
         let local = self
@@ -582,9 +586,9 @@ impl Track {
             .fold(local, |bits, outbound| bits | outbound.layers)
     }
 
-    /// Layers to ask another node for while it has not told which are live.
+    /// Returns a bitmask of the layers to request before the upstream node reports its live layers.
     #[must_use]
-    pub fn hoped_layers(&self) -> u8 {
+    pub fn initial_layers(&self) -> u8 {
         match (self.kind, self.best_wanted()) {
             (_, Quality::Off) => 0,
             (Kind::Audio, _) => 1,
@@ -592,7 +596,7 @@ impl Track {
         }
     }
 
-    /// Best quality that anybody wants.
+    /// Returns the highest quality that any subscriber or downstream node requests.
     #[must_use]
     pub fn best_wanted(&self) -> Quality {
         let local = self
@@ -607,8 +611,7 @@ impl Track {
             .fold(local, |best, outbound| better(best, outbound.quality))
     }
 
-    /// Reports the wanted quality to a local publisher when it has changed; a lower one only after
-    /// a while.
+    /// Reports a change of the desired quality to a local publisher. Decreases are delayed.
     pub fn report_wanted(&mut self, now: Instant, events: &mut VecDeque<Event>) {
         let TrackSource::Local(peer) = self.source else {
             return;
@@ -637,7 +640,7 @@ impl Track {
         });
     }
 
-    /// Layers that arrive here, a bit each.
+    /// Returns a bitmask of the live layers.
     #[must_use]
     pub fn live_layers(&self) -> u8 {
         self.layers
@@ -648,8 +651,8 @@ impl Track {
     }
 }
 
-/// Begins to load what the subscribers after `at` need. One subscriber's state is asked for at a time,
-/// because the processor drops most of the requests for many.
+/// Prefetches the state of a subscriber after `at`. It handles one at a time, because the CPU drops
+/// most of a larger batch.
 #[inline]
 fn prefetch<W: Wire>(
     subscriptions: &[Subscription],
@@ -657,12 +660,15 @@ fn prefetch<W: Wire>(
     is_served: impl Fn(&Subscription) -> bool,
     wire: &W,
 ) {
-    if at.is_multiple_of(LOCATED) {
-        let from = if at == 0 { 0 } else { at + AHEAD };
-        let next = subscriptions.iter().take(at + AHEAD + LOCATED).skip(from);
+    if at.is_multiple_of(LOOKUP_BATCH) {
+        let from = if at == 0 { 0 } else { at + PREFETCH_DISTANCE };
+        let next = subscriptions
+            .iter()
+            .take(at + PREFETCH_DISTANCE + LOOKUP_BATCH)
+            .skip(from);
         wire.locate(next.filter(|one| is_served(one)).map(|one| one.peer));
     }
-    if let Some(later) = subscriptions.get(at + AHEAD)
+    if let Some(later) = subscriptions.get(at + PREFETCH_DISTANCE)
         && is_served(later)
     {
         fetch(later);
@@ -670,16 +676,18 @@ fn prefetch<W: Wire>(
     }
 }
 
-/// Sends a subscriber what it gets of some packets; returns whether one was its very first.
+/// Forwards packets to one subscriber, switching layers at a key frame. Returns whether this
+/// started the subscription.
 fn serve<'p>(
     subscription: &mut Subscription,
-    packets: impl Iterator<Item = (&'p Waiting, &'p Shared<'p>)>,
+    packets: impl Iterator<Item = (&'p PendingPacket, &'p SharedPacket<'p>)>,
     layers: &[Layer],
     epoch: Instant,
-    outlet: &mut impl Outlet,
+    sink: &mut impl RtpSink,
 ) -> bool {
     let mut is_first = false;
-    // A switch sends all that is here of the layer from its key frame on.
+    // A switch forwards all buffered packets from the key frame on. Record its start to avoid
+    // duplicates.
     let mut sent: Option<(u8, u64)> = None;
     for (waiting, packet) in packets {
         let number = waiting.layer;
@@ -687,7 +695,7 @@ fn serve<'p>(
             continue;
         }
         if subscription.is_on(number, waiting.generation) {
-            is_first |= subscription.forward(packet, outlet);
+            is_first |= subscription.forward(packet, sink);
         } else if let Some(start) = waiting.key_frame_start
             && subscription.target == number
             && subscription.is_active()
@@ -698,10 +706,10 @@ fn serve<'p>(
                 .and_then(|before| layers.get(before))
                 .map(|before| &before.stream);
             let stream = &layers[usize::from(number)].stream;
-            is_first |= subscription.switch(number, stream, before, start, epoch, outlet);
+            is_first |= subscription.switch(number, stream, before, start, epoch, sink);
             sent = Some((number, start));
         } else if waiting.is_late {
-            subscription.forward_late(number, waiting.generation, packet, outlet);
+            subscription.forward_late(number, waiting.generation, packet, sink);
         }
     }
     is_first
@@ -718,12 +726,12 @@ fn send_report<W: Wire>(
     }
 }
 
-/// A wire that is never full.
-struct Patient<'a, W> {
+/// A [`Wire`] adapter that ignores backpressure.
+struct Unbounded<'a, W> {
     wire: &'a mut W,
 }
 
-impl<W: Wire> Wire for Patient<'_, W> {
+impl<W: Wire> Wire for Unbounded<'_, W> {
     fn send_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
         self.wire.send_rtp(peer, write);
     }
@@ -740,8 +748,8 @@ impl<W: Wire> Wire for Patient<'_, W> {
         self.wire.send_relay(to, write);
     }
 
-    fn outlet(&mut self, peer: PeerId) -> impl Outlet {
-        self.wire.outlet(peer)
+    fn sink(&mut self, peer: PeerId) -> impl RtpSink {
+        self.wire.sink(peer)
     }
 
     fn locate(&self, peers: impl Iterator<Item = PeerId>) {
@@ -753,7 +761,7 @@ impl<W: Wire> Wire for Patient<'_, W> {
     }
 }
 
-/// The number that stands for a track's sid in tables and on relays.
+/// Returns the hash that identifies a track in lookup tables and relay messages.
 #[must_use]
 pub fn hash_of(sid: &TrackSid) -> u64 {
     fnv1a(sid.as_str().as_bytes())
@@ -771,14 +779,14 @@ pub fn quality_of(layer: usize) -> Quality {
 }
 
 impl Outbound {
-    /// A relay that its receiver has not asked for yet.
+    /// Creates a relay without requested layers.
     #[must_use]
     pub fn new(now: Instant, node: NodeId) -> Self {
         Self {
             node,
             layers: 0,
             quality: Quality::Off,
-            heard: None,
+            last_request: None,
             status_at: now,
             packets: 0,
             bytes: 0,
@@ -786,11 +794,11 @@ impl Outbound {
         }
     }
 
-    /// Nothing is wanted until its receiver asks again.
+    /// Stops relaying until the downstream node sends another request.
     pub fn stop(&mut self) {
         self.layers = 0;
         self.quality = Quality::Off;
-        self.heard = None;
+        self.last_request = None;
     }
 
     fn send<W: Wire>(
@@ -798,15 +806,15 @@ impl Outbound {
         track: TrackRef,
         layer: usize,
         stream: &Stream,
-        packet: &Shared<'_>,
+        packet: &SharedPacket<'_>,
         is_repair: bool,
-        around: &mut Surroundings<'_, W>,
+        context: &mut FanOutContext<'_, W>,
     ) {
-        let Some(link) = around.links.get_mut(&self.node) else {
+        let Some(link) = context.links.get_mut(&self.node) else {
             return;
         };
-        let media = media_head(around.now, track, layer, stream, packet, is_repair);
-        link.send(around.wire, |buffer| {
+        let media = media_head(context.now, track, layer, stream, packet, is_repair);
+        link.send(context.wire, |buffer| {
             write_media(buffer, &media, packet.payload)
         });
         self.packets += 1;
@@ -814,15 +822,15 @@ impl Outbound {
     }
 }
 
-/// Head of a relayed packet. `is_repair`: it is late because it was lost, here or before, so its
-/// lateness tells nothing of the path.
+/// Builds the relay header of a media packet. `is_repair` marks a packet recovered on any hop,
+/// whose delay must not count as jitter.
 #[must_use]
 pub fn media_head(
     now: Instant,
     track: TrackRef,
     layer: usize,
     stream: &Stream,
-    packet: &Shared<'_>,
+    packet: &SharedPacket<'_>,
     is_repair: bool,
 ) -> Media {
     Media {

@@ -1,5 +1,5 @@
-//! What is known of a track's encodings: from the publisher's announcement, from negotiation, and
-//! from the packets themselves. Reported whenever it grows, so that other nodes can take over.
+//! Builds a track's codec description from the publish request, the SDP and received packets. Each
+//! change is reported, so that a new home knows the encodings after a takeover.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use crate::forward::parameters::ReceiveSection;
 use crate::forward::select::LAYERS_MAX;
 use crate::forward::track::{Track, quality_of};
 
-/// Takes the announcement of a track, keeping what is already known better.
+/// Merges the publisher's announced codecs into the track, keeping learned values such as SSRCs.
 pub(super) fn merge(track: &mut Track, announced: &[TrackCodec]) {
     if announced.is_empty() {
         return;
@@ -52,8 +52,8 @@ pub(super) fn merge(track: &mut Track, announced: &[TrackCodec]) {
     track.codecs = codecs;
 }
 
-/// Takes what a section says into the description and reports it if that is new.
-pub(super) fn note_section(
+/// Updates the track's codecs from a negotiated section. Emits `TrackDescribed` if they changed.
+pub(super) fn record_section(
     track: &mut Track,
     peer: PeerId,
     section: &ReceiveSection,
@@ -71,7 +71,7 @@ pub(super) fn note_section(
         });
     }
     if let (Some(known), Some(negotiated)) = (track.codecs.first_mut(), section.codecs.first()) {
-        // The announced codec, if it was negotiated; else the one the client prefers.
+        // Use the announced codec if it was negotiated, otherwise the client's preferred codec.
         let chosen = section
             .codecs
             .iter()
@@ -108,8 +108,8 @@ pub(super) fn note_section(
     }
 }
 
-/// Takes the SSRC of a layer's stream, seen for the first time, and reports it.
-pub(super) fn note_stream(
+/// Records a layer's media or RTX SSRC. Emits `TrackDescribed` if it changed.
+pub(super) fn record_ssrc(
     track: &mut Track,
     peer: PeerId,
     layer: usize,
@@ -134,8 +134,8 @@ pub(super) fn note_stream(
     }
 }
 
-/// The layer's entry in the description of the primary codec; made if it is missing. A track with
-/// one entry of another quality is published without simulcast: that entry is meant.
+/// Returns a layer's entry in the primary codec, creating it if missing. Without simulcast, the
+/// only entry matches regardless of quality.
 fn layer_info(track: &mut Track, layer: usize) -> Option<&mut LayerInfo> {
     let rid = track.layers.get(layer)?.rid.clone();
     let kind = track.kind;
@@ -173,14 +173,14 @@ fn layer_info(track: &mut Track, layer: usize) -> Option<&mut LayerInfo> {
     codec.layers.get_mut(index)
 }
 
-/// Layers that a section carries: rid and index, lowest first. Rids are placed by what was
-/// announced, else by their usual names, else in the order of the section.
+/// Returns the rid and index of each layer in a section, lowest first. The index comes from the
+/// announced quality, the conventional rid name, or the SDP order.
 pub(super) fn section_layers(track: &Track, section: &ReceiveSection) -> Vec<(String, usize)> {
     if track.kind == Kind::Audio {
         return vec![(String::new(), 0)];
     }
     if section.rids.is_empty() {
-        // Without simulcast the one layer is the best; several declared streams are layers too.
+        // A single stream is the highest layer. Several declared SSRCs are simulcast layers.
         let count = section.ssrcs.len().clamp(1, LAYERS_MAX);
         let first = if count == 1 { LAYERS_MAX - 1 } else { 0 };
         return (first..first + count)
@@ -188,7 +188,7 @@ pub(super) fn section_layers(track: &Track, section: &ReceiveSection) -> Vec<(St
             .collect();
     }
     let announced = track.codecs.first().map_or(&[][..], |codec| &codec.layers);
-    let place = |index: usize, rid: &str| {
+    let layer_index = |index: usize, rid: &str| {
         let by_announcement = announced
             .iter()
             .find(|info| info.rid == rid)
@@ -206,7 +206,7 @@ pub(super) fn section_layers(track: &Track, section: &ReceiveSection) -> Vec<(St
     };
     let mut layers: Vec<(String, usize)> = vec![];
     for (index, rid) in section.rids.iter().take(LAYERS_MAX).enumerate() {
-        let mut layer = place(index, rid);
+        let mut layer = layer_index(index, rid);
         while layers.iter().any(|(_, taken)| *taken == layer) {
             layer = (layer + 1) % LAYERS_MAX;
         }
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn rids_find_their_place() {
+    fn rids_map_to_layers_by_announcement_name_or_order() {
         let mut track = Track::new("TR_a".into(), Kind::Video);
         assert_eq!(indices(&track, &section(&[], &[])), [2]);
         assert_eq!(
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_description_grows_and_is_reported_once() {
+    fn each_codec_change_emits_one_track_described_event() {
         let mut track = Track::new("TR_a".into(), Kind::Video);
         let mut events = VecDeque::new();
         merge(
@@ -305,12 +305,12 @@ mod tests {
         );
         let peer = PeerId(1);
         let negotiated = section(&["q", "f"], &[]);
-        note_section(&mut track, peer, &negotiated, &mut events);
-        note_section(&mut track, peer, &negotiated, &mut events);
+        record_section(&mut track, peer, &negotiated, &mut events);
+        record_section(&mut track, peer, &negotiated, &mut events);
         assert_eq!(events.len(), 1);
-        note_stream(&mut track, peer, 2, 77, false, &mut events);
-        note_stream(&mut track, peer, 2, 77, false, &mut events);
-        note_stream(&mut track, peer, 2, 78, true, &mut events);
+        record_ssrc(&mut track, peer, 2, 77, false, &mut events);
+        record_ssrc(&mut track, peer, 2, 77, false, &mut events);
+        record_ssrc(&mut track, peer, 2, 78, true, &mut events);
         assert_eq!(events.len(), 3);
         let codec = &track.codecs[0];
         assert_eq!(
@@ -324,7 +324,7 @@ mod tests {
             (77, 78)
         );
         assert_eq!(codec.layers[1].bitrate_bps, 1);
-        // A later announcement without SSRCs does not forget them.
+        // A later announcement without SSRCs keeps the learned SSRCs.
         merge(
             &mut track,
             &[announced("", &[(Quality::Low, ""), (Quality::High, "")])],
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_layer_keeps_its_announced_entry() {
+    fn single_layer_reuses_its_announced_entry() {
         let mut track = Track::new("TR_a".into(), Kind::Audio);
         let mut events = VecDeque::new();
         merge(
@@ -343,7 +343,7 @@ mod tests {
         );
         let mut audio = section(&[], &[(5, None)]);
         audio.kind = Kind::Audio;
-        note_section(&mut track, PeerId(1), &audio, &mut events);
+        record_section(&mut track, PeerId(1), &audio, &mut events);
         assert_eq!(track.codecs[0].layers.len(), 1);
         assert_eq!(track.codecs[0].layers[0].ssrc, 5);
     }

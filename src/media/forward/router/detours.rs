@@ -1,5 +1,5 @@
-//! Ways by a third node: this router's own while a direct one is cut, and those of others that lead
-//! by here.
+//! Detours route relay packets through a third node while a direct link is down. This module
+//! configures the router's own detours and forwards transit packets for other nodes.
 
 use std::time::Instant;
 
@@ -13,8 +13,8 @@ use crate::relay::link::Link;
 use crate::relay::transit::{self, Detour, Passage};
 
 impl Router {
-    /// Another node asks to send a packet on, because its way to a third one is cut.
-    pub(super) fn pass_on<W: Wire>(
+    /// Authenticates a transit packet and forwards its contents to the target node.
+    pub(super) fn forward_transit<W: Wire>(
         &mut self,
         bytes: &mut [u8],
         wire: &mut W,
@@ -35,11 +35,11 @@ impl Router {
             ..
         } = &self.config;
         let new = || Passage::new(relay_secret, *shard, from, local, course.target);
-        let passage = self.passages.entry(course).or_insert_with(new);
-        if passage.boot != from.boot {
-            *passage = new();
+        let transit_key = self.transit_keys.entry(course).or_insert_with(new);
+        if transit_key.boot != from.boot {
+            *transit_key = new();
         }
-        let inside = passage.open(bytes)?;
+        let inside = transit_key.open(bytes)?;
         wire.send_relay(target.address, |buffer| {
             let Some(room) = buffer.get_mut(..inside.len()) else {
                 return 0;
@@ -51,10 +51,9 @@ impl Router {
         Ok(())
     }
 
-    /// Packets to `node` go by way of `via` from now on, or directly again. Nothing changes if a
-    /// node is not known.
+    /// Routes packets for `node` through `via`, or directly if `via` is `None` or unknown.
     pub fn set_detour(&mut self, now: Instant, node: NodeId, via: Option<NodeId>) {
-        let way = via.and_then(|via| {
+        let next_hop = via.and_then(|via| {
             let link = self.links.get(&via).filter(|link| !link.is_removed)?;
             (via != node).then_some((link.remote, link.address))
         });
@@ -67,16 +66,16 @@ impl Router {
         } = &self.config;
         if let Some(link) = self.links.get_mut(&node) {
             let used = link.detour.as_ref();
-            if used.map(|detour| (detour.via, detour.address)) == way {
+            if used.map(|detour| (detour.via, detour.address)) == next_hop {
                 return;
             }
-            link.detour =
-                way.map(|way| Detour::new(relay_secret, *shard, local, way, node, counter));
+            link.detour = next_hop
+                .map(|next_hop| Detour::new(relay_secret, *shard, local, next_hop, node, counter));
         }
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// A node is reached elsewhere or has started anew: so are the detours by it.
+    /// Rebuilds the detours through `via` after its address or boot id changed.
     pub(super) fn renew_detours(&mut self, now: Instant, via: NodeId) {
         let concerned = |link: &&Link| {
             let detour = link.detour.as_ref();
@@ -89,7 +88,8 @@ impl Router {
         }
     }
 
-    /// Counters that have not been used: a packet takes longer than a nanosecond.
+    /// Returns an unused packet counter. It advances every nanosecond, faster than packets can be
+    /// sent.
     pub(super) fn counter_from(&self, now: Instant) -> u64 {
         let age = now.saturating_duration_since(self.epoch).as_nanos();
         let age = u64::try_from(age).unwrap_or(u64::MAX);

@@ -1,5 +1,5 @@
-//! RTCP from peers: clocks of what they publish; losses, key-frame requests and bandwidth of what
-//! they receive.
+//! Handles RTCP from peers: sender reports from publishers, and receiver reports, NACK, PLI, FIR
+//! and REMB from subscribers.
 
 use std::time::Instant;
 
@@ -16,7 +16,8 @@ use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, SenderInfo};
 use crate::stats::TrackSource;
 
 impl Router {
-    /// Round trips are measured up to `arrived`, because reports may have waited in a socket.
+    /// Handles a compound RTCP packet. RTT samples use `arrived`, which excludes time in the socket
+    /// buffer.
     pub(super) fn receive_rtcp<W: Wire>(
         &mut self,
         now: Instant,
@@ -31,15 +32,17 @@ impl Router {
         for packet in rtcp::packets(compound) {
             match packet? {
                 Packet::SenderReport { ssrc, info, blocks } => {
-                    self.note_sender_report(now, peer, ssrc, &info);
-                    self.note_blocks(arrived, peer, blocks);
+                    self.handle_sender_report(now, peer, ssrc, &info);
+                    self.handle_report_blocks(arrived, peer, blocks);
                 }
-                Packet::ReceiverReport { blocks, .. } => self.note_blocks(arrived, peer, blocks),
+                Packet::ReceiverReport { blocks, .. } => {
+                    self.handle_report_blocks(arrived, peer, blocks)
+                }
                 Packet::Nack { media, pairs } => self.retransmit(now, peer, media, pairs, wire),
-                Packet::Pli { media } => self.note_key_frame_request(peer, media),
+                Packet::Pli { media } => self.handle_key_frame_request(peer, media),
                 Packet::Fir(entries) => {
                     for media in entries {
-                        self.note_key_frame_request(peer, media);
+                        self.handle_key_frame_request(peer, media);
                     }
                 }
                 Packet::Remb { bitrate_bps, .. } => {
@@ -60,7 +63,7 @@ impl Router {
         Ok(())
     }
 
-    /// Key of the track and the layer that a peer publishes under an SSRC.
+    /// Returns the track key and the layer that a peer publishes under an SSRC.
     fn published_layer(&mut self, peer_id: PeerId, ssrc: u32) -> Option<(usize, &mut Layer)> {
         let peer = self.peers.get(&peer_id)?;
         let binding = peer.demux.get(ssrc).filter(|binding| !binding.is_repair)?;
@@ -73,7 +76,7 @@ impl Router {
         (layer.stream.ssrc == ssrc).then_some((key, layer))
     }
 
-    fn note_sender_report(&mut self, now: Instant, peer: PeerId, ssrc: u32, info: &SenderInfo) {
+    fn handle_sender_report(&mut self, now: Instant, peer: PeerId, ssrc: u32, info: &SenderInfo) {
         let Some((key, layer)) = self.published_layer(peer, ssrc) else {
             return;
         };
@@ -88,19 +91,19 @@ impl Router {
         }
     }
 
-    /// The track and subscription that are sent to a peer under an SSRC.
+    /// Returns the track that is sent to a peer under an SSRC.
     fn sent_track(&mut self, peer: PeerId, ssrc: u32) -> Option<&mut Track> {
         let hash = self.peers.get(&peer)?.sent.get(&ssrc)?;
         self.tracks.get_mut(*self.by_hash.get(hash)?)
     }
 
-    fn note_blocks(&mut self, arrived: Instant, peer: PeerId, blocks: Blocks<'_>) {
+    fn handle_report_blocks(&mut self, arrived: Instant, peer: PeerId, blocks: Blocks<'_>) {
         for block in blocks {
             let track = self.sent_track(peer, block.ssrc);
             let Some(subscription) = track.and_then(|track| track.subscription_mut(peer)) else {
                 continue;
             };
-            // Reports about the repair stream say nothing about the media.
+            // Ignore report blocks about the RTX stream.
             if subscription.ssrc() == Some(block.ssrc) {
                 subscription.cold.reports.received(arrived, &block);
                 subscription.drop_mid();
@@ -108,7 +111,7 @@ impl Router {
         }
     }
 
-    fn note_key_frame_request(&mut self, peer: PeerId, media: u32) {
+    fn handle_key_frame_request(&mut self, peer: PeerId, media: u32) {
         let Some(track) = self.sent_track(peer, media) else {
             return;
         };
@@ -121,7 +124,7 @@ impl Router {
             && !track.is_muted
         {
             layer.stream.key_frames.want();
-            self.timers.hurry();
+            self.timers.run_soon();
         }
     }
 

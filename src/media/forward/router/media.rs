@@ -1,4 +1,5 @@
-//! A received packet's way to everyone who wants it: the hot path. No allocation, no lock.
+//! The RTP hot path: demultiplexes, buffers and fans out received packets, without allocation or
+//! locks.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use crate::discard::Discard;
 use crate::event::Event;
 use crate::forward::Wire;
 use crate::forward::router::{Router, describe};
-use crate::forward::track::{Surroundings, Track};
+use crate::forward::track::{FanOutContext, Track};
 use crate::receive::demux::{Binding, Section, Unknown};
 use crate::receive::nack::Origin;
 use crate::receive::stream::{Arrival, Numbering};
@@ -16,7 +17,7 @@ use crate::rtp::extension::{self, Carried, Identity};
 use crate::rtp::packet::Header;
 use crate::stats::TrackSource;
 
-/// Playing time of an audio packet whose codec is not looked into.
+/// Assumed duration of an audio packet in codecs other than Opus.
 const AUDIO_PACKET: Duration = Duration::from_millis(20);
 
 impl Router {
@@ -74,7 +75,7 @@ impl Router {
         let binding = peer.demux.learn(unknown, lacks)?;
         let section = &peer.demux.sections()[binding.section];
         if let Some(track) = self.tracks.get_mut(section.track) {
-            describe::note_stream(
+            describe::record_ssrc(
                 track,
                 peer_id,
                 binding.layer,
@@ -113,8 +114,8 @@ impl Router {
         let mut payload = &packet[header.payload.clone()];
         let mut sequence = header.sequence;
         if binding.is_repair {
-            // RFC 4588: the original sequence number leads the payload. Bandwidth probes are
-            // retransmissions of nothing, or padding.
+            // An RTX payload starts with the original sequence number (RFC 4588). A shorter payload
+            // is a bandwidth probe.
             let (original, rest) = payload.split_first_chunk().ok_or(Discard::Probe)?;
             if layer.stream.highest().is_none() {
                 return Err(Discard::UnknownStream);
@@ -157,12 +158,12 @@ impl Router {
         }
         let round_trip = self.accept(now, key, binding.layer, &arrival, payload, wire)?;
         if let (Some(sample), Some(peer)) = (round_trip, self.peers.get_mut(&peer_id)) {
-            peer.measured(sample);
+            peer.update_rtt(sample);
         }
         Ok(())
     }
 
-    /// Takes in the packets before `arrival` that came with it in RED, as far as they were lost.
+    /// Recovers lost packets from the redundant blocks of a RED packet.
     fn fill_gaps<W: Wire>(
         &mut self,
         now: Instant,
@@ -171,7 +172,7 @@ impl Router {
         blocks: &red::Blocks<'_>,
         wire: &mut W,
     ) {
-        // Sound has one layer.
+        // Audio has one layer.
         const LAYER: usize = 0;
         for (index, block) in blocks.earlier.iter().enumerate().rev() {
             let sequence = sequence.wrapping_sub(index as u16 + 1);
@@ -191,13 +192,13 @@ impl Router {
                 origin: Origin::Repair,
                 ..*arrival
             };
-            // Nothing was asked for, so its round trip means nothing.
+            // RED recovery is not a response to a NACK, so ignore the RTT sample.
             let _ = self.accept(now, key, LAYER, &earlier, payload, wire);
         }
     }
 
-    /// Takes a packet into a layer, from where [`Router::forward`] sends it on. Returns a sample of
-    /// the round trip to the source, if the packet gave one.
+    /// Buffers a packet, relays it, and queues it for [`Router::forward`]. Returns an RTT sample if
+    /// the packet answered a NACK.
     pub(super) fn accept<W: Wire>(
         &mut self,
         now: Instant,
@@ -227,9 +228,9 @@ impl Router {
             track.is_started = true;
         }
         if !was_live {
-            // The first packet may begin the key frame that everybody waits for.
+            // Select layers now, because a layer's first packet may start a key frame.
             track.select(now);
-            self.timers.hurry();
+            self.timers.run_soon();
         }
         if track.is_muted {
             return Ok(accepted.round_trip);
@@ -241,14 +242,14 @@ impl Router {
             };
             track.level.observe(now, level, duration);
         }
-        let mut around = Surroundings {
+        let mut context = FanOutContext {
             now,
             epoch: self.epoch,
             links: &mut self.links,
             wire,
             events: &mut self.events,
         };
-        if track.take(layer_index, &accepted, &mut around) {
+        if track.enqueue(layer_index, &accepted, &mut context) {
             self.waiting.push_back(key);
         }
         Ok(accepted.round_trip)
@@ -256,11 +257,11 @@ impl Router {
 }
 
 impl Router {
-    /// Sends subscribers what waits for them. Returns `false` if the wire was full first; call it again
-    /// once that has room, before more packets are handed in.
+    /// Sends pending packets to subscribers. Returns `false` if the transmit queue filled up. Drain
+    /// the queue and call again before handling more packets.
     pub fn forward<W: Wire>(&mut self, wire: &mut W) -> bool {
         while let Some(key) = self.waiting.front() {
-            // It may have ended meanwhile.
+            // The track may have been removed since it was queued.
             if let Some(track) = self.tracks.get_mut(*key) {
                 if !track.fan_out(self.epoch, wire, &mut self.events) {
                     return false;
@@ -272,14 +273,14 @@ impl Router {
         true
     }
 
-    /// Datagrams that [`Self::forward`] would send, about.
+    /// Estimates the number of datagrams that [`Self::forward`] would send.
     #[must_use]
     pub fn waiting(&self) -> usize {
         let tracks = self.waiting.iter().filter_map(|key| self.tracks.get(*key));
         tracks.map(Track::waiting).sum()
     }
 
-    /// A video frame waits for [`Self::forward`], and its last packet has not come.
+    /// Returns whether a video frame pending [`Self::forward`] still lacks its last packet.
     #[must_use]
     pub fn awaits_end_of_frame(&self) -> bool {
         let mut tracks = self.waiting.iter().filter_map(|key| self.tracks.get(*key));

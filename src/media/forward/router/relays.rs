@@ -1,6 +1,8 @@
-//! Tracks from and to other nodes. The receiving node says what it wants; the sending one sends
-//! exactly that. Whatever comes for a track that is not expected from its node is dropped at once:
-//! nothing is held until a route arrives, since the receiver asks for a key frame then anyway.
+//! Relays tracks between nodes. The downstream node requests layers, and the upstream node sends
+//! only those.
+//!
+//! Packets without a route are dropped instead of buffered, because a new route triggers a key
+//! frame request anyway.
 
 use std::time::Instant;
 
@@ -9,7 +11,7 @@ use flotilla_model::track::{Quality, Track as TrackInfo};
 
 use crate::discard::Discard;
 use crate::forward::Wire;
-use crate::forward::rewrite::Shared;
+use crate::forward::rewrite::SharedPacket;
 use crate::forward::router::{Router, describe};
 use crate::forward::select::choose;
 use crate::forward::track::{REORDER_RELAY, Track, media_head, quality_of};
@@ -33,7 +35,7 @@ impl Router {
         wire: &mut W,
     ) -> Result<(), Discard> {
         if transit::is_transit(bytes) {
-            return self.pass_on(bytes, wire);
+            return self.forward_transit(bytes, wire);
         }
         let (tag, _) = keys::head(bytes)?;
         let node = *self.tags.get(&tag).ok_or(Discard::UnknownLink)?;
@@ -48,7 +50,7 @@ impl Router {
             }
             Message::Want(wants) => {
                 for want in wants {
-                    self.note_want(now, node, &want);
+                    self.handle_layer_request(now, node, &want);
                 }
                 Ok(())
             }
@@ -57,7 +59,7 @@ impl Router {
                 layer,
                 sequences,
             } => self.repair_relay(now, node, track, usize::from(layer), sequences, wire),
-            Message::Status(status) => self.note_status(now, node, &status),
+            Message::Status(status) => self.handle_status(now, node, &status),
             Message::Ping(number) => {
                 link.send(wire, |buffer| write_pong(buffer, number));
                 Ok(())
@@ -74,8 +76,8 @@ impl Router {
         }
     }
 
-    /// Key of a track that is expected from `node`, unless the message is of a lower epoch than
-    /// seen.
+    /// Returns the key of a track relayed from `node`. Fails if the track has another source or the
+    /// epoch is stale.
     fn expected_track(&mut self, node: NodeId, reference: TrackRef) -> Result<usize, Discard> {
         let key = *self
             .by_hash
@@ -89,7 +91,7 @@ impl Router {
             return Err(Discard::UnknownTrack);
         }
         if reference.epoch > track.reference.epoch {
-            // The node has it from the log, which is late here.
+            // The upstream node has applied a newer epoch than our log replica.
             track.restart_relay(reference.epoch);
         }
         Ok(key)
@@ -143,8 +145,8 @@ impl Router {
             .map(|_| ())
     }
 
-    /// Another node says what it wants of a track that goes there.
-    fn note_want(&mut self, now: Instant, node: NodeId, want: &Want) {
+    /// Applies a downstream node's request for layers and key frames.
+    fn handle_layer_request(&mut self, now: Instant, node: NodeId, want: &Want) {
         let Some(key) = self.by_hash.get(&want.track.hash) else {
             return;
         };
@@ -153,7 +155,7 @@ impl Router {
         let quality = quality_of(usize::from(want.quality));
         let mut layers = want.layers & ((1 << track.layers.len()) - 1);
         if layers & live == 0 && quality != Quality::Off {
-            // It does not know yet which layers there are: send what it will ask for.
+            // The downstream node requested no live layer, so add the best match for its quality.
             let candidates = (0..track.layers.len()).map(|i| (quality_of(i), live & 1 << i != 0));
             layers = choose(candidates, quality).map_or(layers, |best| layers | 1 << best);
         }
@@ -165,10 +167,10 @@ impl Router {
             return;
         };
         let added = layers & !outbound.layers;
-        if added != 0 || outbound.heard.is_none() {
+        if added != 0 || outbound.last_request.is_none() {
             outbound.status_at = now;
         }
-        outbound.heard = Some(now);
+        outbound.last_request = Some(now);
         outbound.layers = layers;
         outbound.quality = quality;
         for (index, layer) in track.layers.iter_mut().enumerate() {
@@ -180,10 +182,10 @@ impl Router {
                 }
             }
         }
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// Another node lacks packets: sends those that are here, within the budget.
+    /// Retransmits buffered packets in response to a relay NACK, within the retransmission budget.
     fn repair_relay<W: Wire>(
         &mut self,
         now: Instant,
@@ -219,7 +221,7 @@ impl Router {
             if !budget.allow(now, stored.sequence, payload.len(), rtt, stream.bitrate) {
                 return;
             }
-            let packet = Shared {
+            let packet = SharedPacket {
                 stored,
                 payload,
                 earlier: None,
@@ -231,8 +233,13 @@ impl Router {
         Ok(())
     }
 
-    /// Another node tells the state of a track that comes from there.
-    fn note_status(&mut self, now: Instant, node: NodeId, status: &Status) -> Result<(), Discard> {
+    /// Applies a track status from the upstream node: mute flag, live layers and sender clock.
+    fn handle_status(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        status: &Status,
+    ) -> Result<(), Discard> {
         let key = self.expected_track(node, status.track)?;
         let rtt = self
             .links
@@ -243,7 +250,7 @@ impl Router {
         if let Some(inbound) = &mut track.inbound
             && inbound.live.replace(status.live) != Some(status.live)
         {
-            self.timers.hurry();
+            self.timers.run_soon();
         }
         if let Some(clock) = &status.clock
             && let Some(layer) = track.layers.get_mut(usize::from(clock.layer))
@@ -260,7 +267,7 @@ impl Router {
         Ok(())
     }
 
-    /// The log says that a track comes from another node.
+    /// Sets `node` as the source of a track, unless `epoch` is stale.
     pub(super) fn expect_relay(
         &mut self,
         now: Instant,
@@ -283,7 +290,7 @@ impl Router {
         describe::merge(track, &info.codecs);
     }
 
-    /// A node started anew or went away: nothing that was agreed with it holds.
+    /// Resets all relays to and from a node that restarted or was removed.
     pub(super) fn restart_relays(&mut self, now: Instant, node: NodeId) {
         for (_, track) in &mut self.tracks {
             for outbound in &mut track.outbound {
@@ -296,7 +303,7 @@ impl Router {
                 let epoch = track.reference.epoch;
                 track.restart_relay(epoch);
                 if let Some(inbound) = &mut track.inbound {
-                    inbound.ask_at = now;
+                    inbound.request_at = now;
                 }
             }
         }

@@ -1,13 +1,13 @@
-//! Whole routers on a virtual clock: publishers and subscribers behind seeded, lossy networks, and
-//! a judge that looks at every frame.
+//! Router tests on a virtual clock, with seeded lossy networks and subscribers that validate every
+//! frame.
 
-mod agents;
+mod audio;
 mod bad_input;
+mod clients;
 mod detours;
 mod fan_out;
 mod mute;
 mod publish;
 mod relay;
 mod simulcast;
-mod sound;
 mod world;

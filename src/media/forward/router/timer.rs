@@ -1,7 +1,8 @@
-//! What time brings: layer selection, key-frame requests, NACKs, reports, relay feedback, loudness.
+//! The router's periodic work: layer selection, key frame requests, NACKs, reports, relay feedback
+//! and audio levels.
 //!
-//! Nothing here has a timer of its own. One tick walks over everything; losses, commands and
-//! requests bring it forward.
+//! One tick iterates over all tracks and peers. Packet loss, commands and requests schedule an
+//! earlier run.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use crate::forward::Wire;
 use crate::forward::router::Router;
 use crate::forward::select::{lower, step_down, step_up};
 use crate::forward::subscription::NO_LAYER;
-use crate::forward::track::{RELAY_SILENT_AFTER, Track, quality_of};
+use crate::forward::track::{RELAY_TIMEOUT, Track, quality_of};
 use crate::receive::nack::MISSING_MAX;
 use crate::relay::message::{
     Clock, IN_HASTE, Status, WANTS_MAX, Want, write_nack, write_status, write_wants,
@@ -26,29 +27,28 @@ use crate::send::report::REPORT_INTERVAL;
 use crate::stats::TrackSource;
 use crate::tick::{TICK, last_tick};
 
-/// Least time between two runs, however much hurries: one run covers many changes, and no client can
-/// make it the router's main work.
-const HURRY_PAUSE: Duration = Duration::from_millis(3);
-/// Time between updates of loudness.
+/// Minimum interval between early timer runs. It batches changes and bounds the CPU load that a
+/// client can cause.
+const RUN_INTERVAL_MIN: Duration = Duration::from_millis(3);
+/// Interval between audio level reports.
 const LEVEL_INTERVAL: Duration = Duration::from_millis(300);
-/// Time between judgements of subscribers' paths.
+/// Interval between congestion checks of subscribers.
 const CONGESTION_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between repetitions of what is wanted of another node: while it works, and while nothing
-/// comes: then first after 12.5 ms, since the other node may hear of the relay a moment later than this
-/// one, then doubling to 100 ms.
+/// Interval between layer requests on a running relay. Until the first packet, retries back off
+/// from 12.5 ms to 100 ms. The upstream node may learn the route slightly later.
 const WANT_INTERVAL: Duration = Duration::from_millis(500);
 const WANT_INTERVAL_FIRST: Duration = Duration::from_micros(12_500);
 const WANT_DOUBLINGS: u32 = 3;
-/// Time between repetitions of a track's state to another node.
+/// Interval between track status messages to a downstream node.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Bandwidth offered to publishers that are not told arrival times.
+/// Upper bound of the REMB estimate for publishers without TWCC.
 const REMB_MAX_BPS: u64 = 10_000_000;
 const REMB_MIN_BPS: u64 = 1_000_000;
 
-/// When what is due.
+/// Deadlines of the router's periodic work.
 pub(super) struct Timers {
-    /// Something changed since the last run.
-    hurry: bool,
+    /// Whether a state change requires a run before the next tick.
+    is_urgent: bool,
     last: Instant,
     tick: Instant,
     nack: Option<Instant>,
@@ -59,7 +59,7 @@ pub(super) struct Timers {
 impl Timers {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            hurry: false,
+            is_urgent: false,
             last: now,
             tick: now,
             nack: None,
@@ -68,31 +68,31 @@ impl Timers {
         }
     }
 
-    /// Something changed: do not wait for the tick.
-    pub(super) fn hurry(&mut self) {
-        self.hurry = true;
+    /// Schedules a run before the next tick.
+    pub(super) fn run_soon(&mut self) {
+        self.is_urgent = true;
     }
 
-    pub(super) fn is_hurried(&self) -> bool {
-        self.hurry
+    pub(super) fn is_urgent(&self) -> bool {
+        self.is_urgent
     }
 
-    /// A loss is to be asked for by then.
+    /// Schedules NACK generation no later than `at`.
     pub(super) fn nack_by(&mut self, at: Instant) {
         self.nack = Some(self.nack.map_or(at, |nack| nack.min(at)));
     }
 
     pub(super) fn next(&self) -> Instant {
         let at = self.nack.map_or(self.tick, |nack| nack.min(self.tick));
-        if self.hurry {
-            at.min(self.last + HURRY_PAUSE)
+        if self.is_urgent {
+            at.min(self.last + RUN_INTERVAL_MIN)
         } else {
             at
         }
     }
 }
 
-/// Whether `at` has come; moves it on by `interval` if so.
+/// Returns whether the deadline `at` has passed. If so, resets it to `now + interval`.
 fn take_due(at: &mut Instant, now: Instant, interval: Duration) -> bool {
     let is_due = now >= *at;
     if is_due {
@@ -102,35 +102,35 @@ fn take_due(at: &mut Instant, now: Instant, interval: Duration) -> bool {
 }
 
 impl Router {
-    /// When the next tick is due.
+    /// Returns when the next tick is due.
     #[must_use]
     pub fn next_tick(&self) -> Instant {
         self.timers.tick
     }
 
-    /// Does what is due, and the work of the next tick even if that is not.
+    /// Runs due timers, and runs the next tick ahead of its deadline.
     pub fn tick_early<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         self.run_timers(now, now.max(self.timers.tick), wire);
     }
 
-    /// A tick runs if it is due by `ticks_until`.
+    /// Runs due timers, including the tick if its deadline is at or before `ticks_until`.
     pub(super) fn run_timers<W: Wire>(&mut self, now: Instant, ticks_until: Instant, wire: &mut W) {
         let is_tick = ticks_until >= self.timers.tick;
         if is_tick {
             self.timers.tick = last_tick(self.epoch, ticks_until) + TICK;
         }
-        let is_hurried = self.timers.hurry && now >= self.timers.last + HURRY_PAUSE;
-        if is_tick || is_hurried {
-            self.timers.hurry = false;
+        let is_urgent = self.timers.is_urgent && now >= self.timers.last + RUN_INTERVAL_MIN;
+        if is_tick || is_urgent {
+            self.timers.is_urgent = false;
             self.timers.last = now;
             self.select_all(now);
             self.request_key_frames(now, wire);
-            self.send_wants(now, wire);
+            self.send_layer_requests(now, wire);
             self.send_statuses(now, wire);
         }
         if is_tick {
             self.send_blanks(now, wire);
-            self.send_arrivals(wire);
+            self.send_twcc(wire);
             self.send_reception_reports(now, wire);
             for (_, track) in &mut self.tracks {
                 track.send_overdue_reports(now, wire);
@@ -143,7 +143,7 @@ impl Router {
             self.report_levels(now);
         }
         if is_tick && take_due(&mut self.timers.congestion, now, CONGESTION_INTERVAL) {
-            self.judge_congestion(now);
+            self.update_congestion(now);
         }
         if self.timers.nack.is_some_and(|at| at <= now) {
             self.send_nacks(now, wire);
@@ -153,9 +153,9 @@ impl Router {
     fn select_all(&mut self, now: Instant) {
         for (_, track) in &mut self.tracks {
             for outbound in &mut track.outbound {
-                let is_silent = outbound
-                    .heard
-                    .is_some_and(|heard| now.saturating_duration_since(heard) > RELAY_SILENT_AFTER);
+                let is_silent = outbound.last_request.is_some_and(|last_request| {
+                    now.saturating_duration_since(last_request) > RELAY_TIMEOUT
+                });
                 if is_silent {
                     outbound.stop();
                 }
@@ -166,7 +166,7 @@ impl Router {
             track.select(now);
             track.report_wanted(now, &mut self.events);
             let status = (track.live_layers(), track.is_muted);
-            if std::mem::replace(&mut track.status_told, status) != status {
+            if std::mem::replace(&mut track.last_status, status) != status {
                 for outbound in &mut track.outbound {
                     outbound.status_at = now;
                 }
@@ -174,7 +174,8 @@ impl Router {
         }
     }
 
-    /// Asks local publishers for key frames. Those of other nodes are asked in [`Self::send_wants`].
+    /// Sends due PLIs to local publishers. [`Self::send_layer_requests`] requests key frames of relayed
+    /// tracks.
     fn request_key_frames<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for (_, track) in &mut self.tracks {
             let TrackSource::Local(peer) = track.source else {
@@ -253,7 +254,7 @@ impl Router {
         }
     }
 
-    /// Shows muted tracks to clients that wait for a packet.
+    /// Sends due blank packets to the subscribers of muted tracks.
     fn send_blanks<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for (_, track) in self.tracks.iter_mut().filter(|(_, track)| track.is_muted) {
             for subscription in &mut track.subscriptions {
@@ -262,8 +263,8 @@ impl Router {
         }
     }
 
-    /// Tells publishers when their packets arrived.
-    fn send_arrivals<W: Wire>(&mut self, wire: &mut W) {
+    /// Sends TWCC feedback to publishers.
+    fn send_twcc<W: Wire>(&mut self, wire: &mut W) {
         for id in &self.publishers {
             let Some(peer) = self.peers.get_mut(id) else {
                 continue;
@@ -273,7 +274,8 @@ impl Router {
             let Some(arrivals) = &mut peer.arrivals else {
                 continue;
             };
-            // At most a window's worth: two packets per tick are far more than arrive.
+            // Bound the feedback per tick. Two packets already cover more arrivals than a tick
+            // normally has.
             for _ in 0..4 {
                 if !arrivals.is_pending() {
                     break;
@@ -287,8 +289,7 @@ impl Router {
         }
     }
 
-    /// Tells publishers how their streams are received, and a bandwidth if nothing better was
-    /// negotiated.
+    /// Sends receiver reports to publishers, with REMB if TWCC is not negotiated.
     fn send_reception_reports<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for id in &self.publishers {
             let Some(peer) = self.peers.get_mut(id) else {
@@ -342,9 +343,9 @@ impl Router {
         }
     }
 
-    /// Tells other nodes what is wanted of their tracks: what changed at once, everything now and
-    /// then.
-    fn send_wants<W: Wire>(&mut self, now: Instant, wire: &mut W) {
+    /// Sends layer requests to upstream nodes, immediately after a change and periodically
+    /// otherwise.
+    fn send_layer_requests<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for (node, link) in &mut self.links {
             if link.is_removed {
                 continue;
@@ -352,7 +353,7 @@ impl Router {
             let mut wants = [NO_WANT; WANTS_MAX];
             let mut count = 0;
             for (_, track) in &mut self.tracks {
-                let Some(want) = take_want(now, *node, track) else {
+                let Some(want) = poll_layer_request(now, *node, track) else {
                     continue;
                 };
                 wants[count] = want;
@@ -368,12 +369,12 @@ impl Router {
         }
     }
 
-    /// Tells other nodes the state of tracks that go there.
+    /// Sends due track status messages to downstream nodes.
     fn send_statuses<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         for (_, track) in &mut self.tracks {
-            let (live, is_muted) = track.status_told;
+            let (live, is_muted) = track.last_status;
             for outbound in &mut track.outbound {
-                if outbound.heard.is_none()
+                if outbound.last_request.is_none()
                     || !take_due(&mut outbound.status_at, now, STATUS_INTERVAL)
                 {
                     continue;
@@ -425,7 +426,8 @@ impl Router {
         }
     }
 
-    /// A peer's connection has dropped video: all its video pauses, and goes on one layer lower.
+    /// Pauses all video to a peer whose connection dropped video packets. Video later resumes one
+    /// layer lower.
     pub fn peer_stalled(&mut self, now: Instant, id: PeerId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
@@ -440,18 +442,19 @@ impl Router {
                 subscription.set_stalled(true);
             }
         }
-        self.timers.hurry();
+        self.timers.run_soon();
     }
 
-    /// Takes layers from subscribers whose path is full, and tries to give them back.
-    fn judge_congestion(&mut self, now: Instant) {
+    /// Lowers the layer cap of congested subscribers, and raises it again when they recover.
+    fn update_congestion(&mut self, now: Instant) {
         for (id, peer) in &mut self.peers {
             if peer.congestion.is_stalled(now) {
                 continue;
             }
             let mut sent = 0;
             let mut fraction_lost = 0;
-            // Track with the most to give up, and the one furthest below what it wants.
+            // Candidates: lower the track with the highest bitrate, or raise the track with the
+            // lowest cap.
             let mut highest: Option<(u64, usize)> = None;
             let mut lowest: Option<(Quality, usize)> = None;
             for section in &peer.sections {
@@ -461,7 +464,9 @@ impl Router {
                 if let Some(subscription) = self.tracks[key].subscription_mut(*id) {
                     subscription.set_stalled(false);
                 }
-                let Some((kind, subscription, bitrate)) = judged(&mut self.tracks[key], *id) else {
+                let Some((kind, subscription, bitrate)) =
+                    active_subscription(&mut self.tracks[key], *id)
+                else {
                     continue;
                 };
                 sent += bitrate.0;
@@ -497,13 +502,14 @@ impl Router {
                 Advice::Raise => step_up(subscription.cap),
                 _ => step_down(lower(current, subscription.cap)),
             };
-            self.timers.hurry = true;
+            self.timers.is_urgent = true;
         }
     }
 }
 
-/// A subscription that sends, with its kind and the bitrate of its layer.
-fn judged(
+/// Returns the track kind, a peer's subscription and its layer's bitrate, if a layer is being
+/// forwarded.
+fn active_subscription(
     track: &mut Track,
     peer: PeerId,
 ) -> Option<(Kind, &crate::forward::subscription::Subscription, Bitrate)> {
@@ -521,21 +527,21 @@ const NO_WANT: Want = Want {
     fraction_lost: 0,
 };
 
-/// What to tell `node` about a track that comes from there, if it is time to.
-fn take_want(now: Instant, node: NodeId, track: &mut Track) -> Option<Want> {
+/// Returns the layer request for a track relayed from `node`, if one is due.
+fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<Want> {
     if track.source != TrackSource::Relay(node) {
         return None;
     }
     let needed = track.needed_layers();
-    let hoped = track.hoped_layers();
+    let initial = track.initial_layers();
     let best = track.best_wanted();
     let is_started = track.is_started;
     let inbound = track.inbound.as_mut()?;
     let layers = match inbound.live {
         Some(_) => needed,
-        None => needed | hoped,
+        None => needed | initial,
     };
-    let added = layers & !inbound.asked;
+    let added = layers & !inbound.requested;
     let mut key_frames = 0;
     for (index, layer) in track.layers.iter_mut().enumerate() {
         let bit = 1 << index;
@@ -545,31 +551,31 @@ fn take_want(now: Instant, node: NodeId, track: &mut Track) -> Option<Want> {
         let is_hasty = layer.stream.key_frames.is_hasty();
         if layers & bit != 0 && layer.stream.key_frames.take_due(now) {
             key_frames |= if is_hasty { bit | IN_HASTE } else { bit };
-            inbound.in_haste |= is_hasty;
+            inbound.is_urgent |= is_hasty;
         }
     }
-    let is_periodic = now >= inbound.ask_at;
+    let is_periodic = now >= inbound.request_at;
     let is_waiting = layers != 0 && !is_started;
     if is_waiting && is_periodic {
-        // The other node may not have known of the relay when it was asked first.
+        // Repeat key frame requests: the upstream node may have lacked the route for the first one.
         for (index, layer) in track.layers.iter().enumerate() {
             if layers & 1 << index != 0 && layer.stream.key_frames.is_wanted() {
-                key_frames |= 1 << index | if inbound.in_haste { IN_HASTE } else { 0 };
+                key_frames |= 1 << index | if inbound.is_urgent { IN_HASTE } else { 0 };
             }
         }
     }
-    if layers == inbound.asked && key_frames == 0 && !is_periodic {
+    if layers == inbound.requested && key_frames == 0 && !is_periodic {
         return None;
     }
-    inbound.ask_at = now
+    inbound.request_at = now
         + if is_waiting {
-            let interval = WANT_INTERVAL_FIRST * (1 << inbound.repeated.min(WANT_DOUBLINGS));
-            inbound.repeated = inbound.repeated.saturating_add(1);
+            let interval = WANT_INTERVAL_FIRST * (1 << inbound.retries.min(WANT_DOUBLINGS));
+            inbound.retries = inbound.retries.saturating_add(1);
             interval
         } else {
             WANT_INTERVAL
         };
-    inbound.asked = layers;
+    inbound.requested = layers;
     let mut fraction_lost = 0;
     for layer in &mut track.layers {
         let lost = if is_periodic {
@@ -605,8 +611,8 @@ fn nack_peer<W: Wire>(wire: &mut W, peer: PeerId, sender: u32, media: u32, missi
     }
 }
 
-/// Bandwidth to offer a publisher: well above what it sends, so that it can grow, unless packets
-/// are lost. Publishers that report no arrival times have no better estimate.
+/// Computes the REMB estimate for a publisher without TWCC. It leaves headroom above the received
+/// bitrate, and decreases above 10% loss.
 fn estimate(before: u64, received: u64, fraction_lost: u8) -> u64 {
     let lost_percent = u64::from(fraction_lost) * 100 / 256;
     let target = match lost_percent {

@@ -1,4 +1,4 @@
-//! Numbers, padding, late packets and retransmissions of one subscription.
+//! Sequence numbers, padding, late packets and retransmissions of one subscription.
 
 use std::net::SocketAddr;
 
@@ -25,14 +25,14 @@ impl Wire for Recorder {
     fn send_relay(&mut self, _: SocketAddr, _: impl FnOnce(&mut [u8]) -> usize) {}
 }
 
-struct Bench {
+struct Fixture {
     now: Instant,
     stream: Stream,
     subscription: Subscription,
     wire: Recorder,
 }
 
-impl Bench {
+impl Fixture {
     fn new(rtx_pt: Option<u8>) -> Self {
         let now = crate::test_epoch();
         let section = SendSection {
@@ -53,7 +53,7 @@ impl Bench {
             clock_rate: 90_000,
             fmtp: String::new(),
         };
-        let start = Start {
+        let start = InitialSequences {
             sequence: 99,
             repair_sequence: 500,
         };
@@ -68,8 +68,8 @@ impl Bench {
         }
     }
 
-    /// Receives a packet and forwards (or starts with) it.
-    fn take(&mut self, sequence: u16, payload: &[u8]) {
+    /// Receives a packet and forwards it, starting the subscription at a key frame.
+    fn receive(&mut self, sequence: u16, payload: &[u8]) {
         self.now += Duration::from_millis(3);
         let arrival = Arrival {
             numbering: Numbering::Wire(sequence),
@@ -85,10 +85,11 @@ impl Bench {
             .stream
             .receive(self.now, &arrival, payload, true)
             .expect("fits");
-        let packet = Shared::find(&self.stream.ring, accepted.sequence, self.now).expect("stored");
+        let packet =
+            SharedPacket::find(&self.stream.ring, accepted.sequence, self.now).expect("stored");
         if self.subscription.is_on(2, 0) {
             self.subscription
-                .forward(&packet, &mut self.wire.outlet(PeerId(1)));
+                .forward(&packet, &mut self.wire.sink(PeerId(1)));
         } else if let Some(start) = accepted.key_frame_start {
             let stream = &self.stream;
             let epoch = self.now;
@@ -98,12 +99,12 @@ impl Bench {
                 None,
                 start,
                 epoch,
-                &mut self.wire.outlet(PeerId(1)),
+                &mut self.wire.sink(PeerId(1)),
             );
         }
     }
 
-    fn ask(&mut self, sequence: u16) {
+    fn nack(&mut self, sequence: u16) {
         self.now += Duration::from_millis(500);
         let ring = &self.stream.ring;
         let epoch = self.now;
@@ -133,96 +134,96 @@ const KEY: [u8; 8] = [0x90, 0x80, 0x05, 0x30, 0, 0, 0x9d, 0x01];
 const DELTA: [u8; 8] = [0x90, 0x80, 0x06, 0x31, 0, 0, 0, 0];
 
 #[test]
-fn it_starts_at_a_key_frame_and_counts_on() {
-    let mut bench = Bench::new(None);
-    bench.take(1_000, &DELTA);
-    bench.take(1_001, &KEY);
-    bench.take(1_002, &DELTA);
-    assert_eq!(bench.sent(), [(96, 100, 8), (96, 101, 8)]);
+fn forwarding_starts_at_a_key_frame() {
+    let mut fixture = Fixture::new(None);
+    fixture.receive(1_000, &DELTA);
+    fixture.receive(1_001, &KEY);
+    fixture.receive(1_002, &DELTA);
+    assert_eq!(fixture.sent(), [(96, 100, 8), (96, 101, 8)]);
 }
 
 #[test]
-fn padding_leaves_no_gap() {
-    let mut bench = Bench::new(None);
-    bench.take(1_000, &KEY);
-    bench.take(1_001, &[]);
-    bench.take(1_002, &[]);
-    bench.take(1_003, &DELTA);
-    bench.take(1_004, &[]);
-    bench.take(1_005, &DELTA);
-    assert_eq!(bench.sent(), [(96, 100, 8), (96, 101, 8), (96, 102, 8)]);
+fn dropped_padding_leaves_no_sequence_gap() {
+    let mut fixture = Fixture::new(None);
+    fixture.receive(1_000, &KEY);
+    fixture.receive(1_001, &[]);
+    fixture.receive(1_002, &[]);
+    fixture.receive(1_003, &DELTA);
+    fixture.receive(1_004, &[]);
+    fixture.receive(1_005, &DELTA);
+    assert_eq!(fixture.sent(), [(96, 100, 8), (96, 101, 8), (96, 102, 8)]);
 }
 
 #[test]
-fn padding_behind_a_gap_keeps_its_number() {
-    let mut bench = Bench::new(None);
-    bench.take(1_000, &KEY);
-    bench.take(1_002, &[]);
-    bench.take(1_003, &[]);
-    bench.take(1_004, &DELTA);
-    bench.take(1_001, &DELTA);
+fn padding_after_a_sequence_gap_is_forwarded() {
+    let mut fixture = Fixture::new(None);
+    fixture.receive(1_000, &KEY);
+    fixture.receive(1_002, &[]);
+    fixture.receive(1_003, &[]);
+    fixture.receive(1_004, &DELTA);
+    fixture.receive(1_001, &DELTA);
     assert_eq!(
-        bench.sent(),
+        fixture.sent(),
         [(96, 100, 8), (96, 102, 0), (96, 103, 8), (96, 101, 8)]
     );
 }
 
 #[test]
-fn a_late_packet_of_an_earlier_segment_finds_its_number() {
-    let mut bench = Bench::new(None);
-    bench.take(1_000, &KEY);
-    bench.take(1_002, &DELTA);
-    bench.take(1_003, &[]);
-    bench.take(1_004, &DELTA);
-    bench.take(1_001, &DELTA);
+fn late_packet_uses_the_sequence_offset_of_its_segment() {
+    let mut fixture = Fixture::new(None);
+    fixture.receive(1_000, &KEY);
+    fixture.receive(1_002, &DELTA);
+    fixture.receive(1_003, &[]);
+    fixture.receive(1_004, &DELTA);
+    fixture.receive(1_001, &DELTA);
     assert_eq!(
-        bench.sent(),
+        fixture.sent(),
         [(96, 100, 8), (96, 102, 8), (96, 103, 8), (96, 101, 8)]
     );
 }
 
 #[test]
-fn a_retransmission_without_rtx_repeats_every_bit() {
-    let mut bench = Bench::new(None);
-    bench.take(1_000, &KEY);
-    bench.take(1_001, &DELTA);
-    bench.subscription.drop_mid();
-    bench.take(1_002, &DELTA);
+fn retransmission_without_rtx_is_identical_to_the_original() {
+    let mut fixture = Fixture::new(None);
+    fixture.receive(1_000, &KEY);
+    fixture.receive(1_001, &DELTA);
+    fixture.subscription.drop_mid();
+    fixture.receive(1_002, &DELTA);
     for (index, sequence) in [100, 101, 102].into_iter().enumerate() {
-        bench.ask(sequence);
-        // The send time is the packet's own, so the fixture's moving epoch cancels out.
-        let again = bench.wire.0.last().expect("sent");
-        let first = &bench.wire.0[index];
+        fixture.nack(sequence);
+        // Compare without abs-send-time, because this fixture changes the time origin on each call.
+        let again = fixture.wire.0.last().expect("sent");
+        let first = &fixture.wire.0[index];
         assert_eq!(again.len(), first.len());
         let without_time = |bytes: &[u8]| [&bytes[..17], &bytes[20..]].concat();
         assert_eq!(without_time(again), without_time(first));
     }
-    let (with_mid, without) = (bench.wire.0[0].len(), bench.wire.0[2].len());
+    let (with_mid, without) = (fixture.wire.0[0].len(), fixture.wire.0[2].len());
     assert!(without < with_mid);
-    bench.ask(99);
-    bench.ask(103);
-    assert_eq!(bench.wire.0.len(), 6);
+    fixture.nack(99);
+    fixture.nack(103);
+    assert_eq!(fixture.wire.0.len(), 6);
 }
 
 #[test]
-fn with_rtx_a_retransmission_has_its_own_stream() {
-    let mut bench = Bench::new(Some(97));
-    bench.take(1_000, &KEY);
-    bench.ask(100);
-    bench.ask(100);
-    assert_eq!(bench.sent(), [(96, 100, 8), (97, 500, 10), (97, 501, 10)]);
+fn rtx_uses_its_own_payload_type_and_sequence_numbers() {
+    let mut fixture = Fixture::new(Some(97));
+    fixture.receive(1_000, &KEY);
+    fixture.nack(100);
+    fixture.nack(100);
+    assert_eq!(fixture.sent(), [(96, 100, 8), (97, 500, 10), (97, 501, 10)]);
 }
 
 #[test]
-fn a_pause_ends_what_is_sent_and_numbers_go_on() {
-    let mut bench = Bench::new(None);
-    bench.take(1_000, &KEY);
-    bench.subscription.pause();
-    bench.take(1_001, &DELTA);
-    bench.take(1_002, &KEY);
-    let sent = bench.sent();
+fn sequence_numbers_stay_contiguous_across_a_pause() {
+    let mut fixture = Fixture::new(None);
+    fixture.receive(1_000, &KEY);
+    fixture.subscription.pause();
+    fixture.receive(1_001, &DELTA);
+    fixture.receive(1_002, &KEY);
+    let sent = fixture.sent();
     assert_eq!(sent, [(96, 100, 8), (96, 101, 8)]);
-    let timestamps: Vec<u32> = bench
+    let timestamps: Vec<u32> = fixture
         .wire
         .0
         .iter()

@@ -1,9 +1,9 @@
-//! Arbitrary and damaged bytes at every entrance: counted, never a panic.
+//! Random and corrupt RTP, RTCP and relay packets must not make the router panic.
 
 use flotilla_model::track::Kind;
 use proptest::prelude::*;
 
-use super::agents::{Publisher, Subscriber};
+use super::clients::{Publisher, Subscriber};
 use super::world::{World, address};
 use crate::command::PeerId;
 use crate::relay::keys::{DirectionKey, End, HEAD_LEN};
@@ -51,14 +51,14 @@ proptest! {
             }
             world.now += std::time::Duration::from_millis(3);
         }
-        // It still works.
+        // The router must still forward media.
         let before = world.subscriber(3).arrived.len();
         world.run_ms(3_000);
         prop_assert!(world.subscriber(3).arrived.len() > before);
     }
 
     #[test]
-    fn arbitrary_messages_of_an_authentic_node_never_panic(
+    fn arbitrary_authenticated_relay_messages_never_panic(
         messages in proptest::collection::vec(
             (1_u8..8, proptest::collection::vec(any::<u8>(), 0..120), any::<bool>()), 1..80
         ),

@@ -1,9 +1,9 @@
-//! A cut between two of three nodes: packets go by the third.
+//! Detours through a third node while the link between two nodes is down.
 
 use flotilla_model::id::BootId;
 use flotilla_model::track::Kind;
 
-use super::agents::{Publisher, Subscriber};
+use super::clients::{Publisher, Subscriber};
 use super::world::{World, address, node_id};
 use crate::discard::Discard;
 use crate::forward::Wire;
@@ -11,7 +11,7 @@ use crate::forward::router::tests::world::router;
 use crate::relay::keys::End;
 use crate::relay::transit::Detour;
 
-/// A track from node 0 to node 1, and a third node.
+/// Creates three nodes and relays a track from node 0 to node 1.
 fn world() -> World {
     let mut world = World::new(3, 70);
     let publisher = Publisher::video(1, "TR_v", true);
@@ -31,63 +31,66 @@ fn detour(world: &mut World, by: Option<usize>) {
     }
 }
 
-fn passed_on(world: &World, node: usize) -> u64 {
+fn transit_packets(world: &World, node: usize) -> u64 {
     let now = world.now;
     world.nodes[node].router.stats(now).packets_passed_on
 }
 
-/// Packets that arrive at the subscriber within a second.
-fn arrive(world: &mut World) -> usize {
+/// Runs for one second and returns the number of packets that the subscriber received.
+fn packets_per_second(world: &mut World) -> usize {
     let before = world.subscriber(2).packets();
     world.run_ms(1_000);
     world.subscriber(2).packets() - before
 }
 
 #[test]
-fn a_cut_link_is_gone_round_and_used_again_once_it_is_whole() {
+fn relay_uses_a_detour_until_the_direct_link_recovers() {
     let mut world = world();
-    let usual = arrive(&mut world);
+    let usual = packets_per_second(&mut world);
     world.cut.insert((0, 1));
-    assert_eq!(arrive(&mut world), 0);
+    assert_eq!(packets_per_second(&mut world), 0);
     detour(&mut world, Some(2));
     world.run_ms(500);
-    assert!(arrive(&mut world) > usual / 2, "by node 2");
-    let on_the_way = passed_on(&world, 2);
-    assert!(on_the_way > 0);
-    world.subscriber(2).judge();
+    assert!(packets_per_second(&mut world) > usual / 2, "by node 2");
+    let transit_before = transit_packets(&world, 2);
+    assert!(transit_before > 0);
+    world.subscriber(2).assert_decodable();
 
     world.cut.clear();
     detour(&mut world, None);
-    assert!(arrive(&mut world) > usual / 2, "directly");
-    assert_eq!(passed_on(&world, 2), on_the_way);
+    assert!(packets_per_second(&mut world) > usual / 2, "directly");
+    assert_eq!(transit_packets(&world, 2), transit_before);
 
-    // Again and again: the node on the way takes nothing for repeated.
+    // A recreated detour must not trigger the transit node's replay protection.
     for _ in 0..4 {
         world.cut.insert((0, 1));
         detour(&mut world, Some(2));
         world.run_ms(500);
-        assert!(arrive(&mut world) > usual / 2, "by node 2 again");
+        assert!(
+            packets_per_second(&mut world) > usual / 2,
+            "by node 2 again"
+        );
         world.cut.clear();
         detour(&mut world, None);
         world.run_ms(500);
     }
     world.run_ms(1_000);
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
 }
 
 #[test]
-fn a_detour_goes_on_when_the_node_on_the_way_has_started_anew() {
+fn detour_survives_a_restart_of_the_transit_node() {
     let mut world = world();
     world.cut.insert((0, 1));
     detour(&mut world, Some(2));
     world.run_ms(1_000);
     world.reboot(2, 101);
     world.run_ms(500);
-    assert!(arrive(&mut world) > 0);
+    assert!(packets_per_second(&mut world) > 0);
 }
 
 #[test]
-fn a_node_on_the_way_sends_on_neither_by_a_detour_nor_for_strangers() {
+fn transit_node_refuses_chained_detours_and_unauthenticated_packets() {
     let mut world = world();
     let now = world.now;
     world.nodes[2]
@@ -97,10 +100,10 @@ fn a_node_on_the_way_sends_on_neither_by_a_detour_nor_for_strangers() {
     world.nodes[0]
         .router
         .set_detour(now, node_id(1), Some(node_id(2)));
-    assert_eq!(arrive(&mut world), 0);
-    assert_eq!(passed_on(&world, 2), 0);
+    assert_eq!(packets_per_second(&mut world), 0);
+    assert_eq!(transit_packets(&world, 2), 0);
 
-    // Made by somebody who does not know the secret.
+    // Seal a transit packet with the wrong cluster secret.
     let end = |node, boot| End {
         node: node_id(node),
         boot: BootId(boot),
@@ -115,13 +118,13 @@ fn a_node_on_the_way_sends_on_neither_by_a_detour_nor_for_strangers() {
     world.nodes[2].router.set_detour(now, node_id(1), None);
     let refused = world.inject_relay(2, &mut buffer[..len]);
     assert_eq!(refused, Err(Discard::Unauthenticated));
-    assert_eq!(passed_on(&world, 2), 0);
+    assert_eq!(transit_packets(&world, 2), 0);
 }
 
 #[test]
-fn a_detour_by_an_unknown_node_is_none() {
-    struct Nothing;
-    impl Wire for Nothing {
+fn detour_through_an_unknown_node_is_ignored() {
+    struct DirectOnly;
+    impl Wire for DirectOnly {
         fn send_rtp(&mut self, _: crate::command::PeerId, _: impl FnOnce(&mut [u8]) -> usize) {}
         fn send_rtcp(&mut self, _: crate::command::PeerId, _: impl FnOnce(&mut [u8]) -> usize) {}
         fn send_relay(&mut self, to: std::net::SocketAddr, _: impl FnOnce(&mut [u8]) -> usize) {
@@ -134,5 +137,5 @@ fn a_detour_by_an_unknown_node_is_none() {
     router.set_detour(now, node_id(1), Some(node_id(2)));
     router.set_detour(now, node_id(1), Some(node_id(1)));
     router.set_detour(now, node_id(5), Some(node_id(1)));
-    router.handle_timeout(now, &mut Nothing);
+    router.handle_timeout(now, &mut DirectOnly);
 }

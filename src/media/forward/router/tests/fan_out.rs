@@ -1,8 +1,8 @@
-//! Fan-out in pieces: what waits, what the wire has room for, and what comes in between.
+//! Fan-out under backpressure from a full transmit queue.
 
 use flotilla_model::track::Kind;
 
-use super::agents::{Publisher, Subscriber};
+use super::clients::{Publisher, Subscriber};
 use super::world::World;
 use crate::command::PeerId;
 use crate::event::Event;
@@ -10,9 +10,9 @@ use crate::rtp::packet::Fields;
 
 const SUBSCRIBERS: std::ops::Range<u64> = 2..42;
 
-fn world(room: Option<usize>) -> World {
+fn world(capacity: Option<usize>) -> World {
     let mut world = World::new(1, 50);
-    world.nodes[0].wire.room = room;
+    world.nodes[0].wire.capacity = capacity;
     world.publish(0, Publisher::single(1, "TR_v"));
     for peer in SUBSCRIBERS {
         world.subscribe(0, Subscriber::new(peer, "TR_v", Kind::Video, true));
@@ -21,18 +21,17 @@ fn world(room: Option<usize>) -> World {
 }
 
 #[test]
-fn a_wire_that_is_full_again_and_again_loses_and_repeats_nothing() {
-    // One subscriber is served in a millisecond, so that the next frame comes before the last of
-    // them was.
+fn fan_out_under_backpressure_loses_and_duplicates_no_packet() {
+    // Fan-out serves one subscriber per millisecond, so the next frame arrives before it completes.
     let mut world = world(Some(1));
     world.run_ms(2_000);
-    let mut unhurried = self::world(None);
-    unhurried.run_ms(2_000);
+    let mut unlimited = self::world(None);
+    unlimited.run_ms(2_000);
     for peer in SUBSCRIBERS {
         let subscriber = world.subscriber(peer);
         assert_eq!(subscriber.gaps(), 0, "{peer}");
-        subscriber.judge();
-        let expected = unhurried.subscriber(peer).packets();
+        subscriber.assert_decodable();
+        let expected = unlimited.subscriber(peer).packets();
         let packets = subscriber.packets();
         assert!(
             expected > 100 && packets + 30 > expected,
@@ -41,12 +40,12 @@ fn a_wire_that_is_full_again_and_again_loses_and_repeats_nothing() {
     }
     let stats = world.nodes[0].router.stats(world.now);
     for sent in &stats.subscriptions {
-        assert_eq!(sent.retransmissions, 0, "nobody had to ask");
+        assert_eq!(sent.retransmissions, 0, "no packet needed a retransmission");
     }
 }
 
 #[test]
-fn sender_reports_follow_a_frame_and_go_on_without_frames() {
+fn sender_reports_accompany_frames_and_continue_when_frames_stop() {
     let mut world = world(None);
     world.run_ms(5_500);
     let subscriber = world.subscriber(2);
@@ -61,7 +60,7 @@ fn sender_reports_follow_a_frame_and_go_on_without_frames() {
 }
 
 #[test]
-fn a_subscriber_that_leaves_in_the_middle_holds_nobody_up() {
+fn removing_a_subscriber_during_fan_out_does_not_stall_the_others() {
     let mut world = world(Some(1));
     world.run_ms(1_000);
     let now = world.now;
@@ -78,13 +77,13 @@ fn a_subscriber_that_leaves_in_the_middle_holds_nobody_up() {
 }
 
 #[test]
-fn packets_of_a_track_that_ended_are_not_sent() {
+fn unpublish_stops_fan_out() {
     let mut world = world(None);
     world.run_ms(500);
     assert_eq!(world.nodes[0].router.waiting(), 0, "all was sent");
     let started = |event: &&Event| matches!(event, Event::SubscriptionStarted { .. });
     let events = world.events(0).iter().filter(started).count();
-    assert_eq!(events, SUBSCRIBERS.count(), "each began once");
+    assert_eq!(events, SUBSCRIBERS.count(), "each subscription starts once");
     let now = world.now;
     world.nodes[0].router.unpublish(now, &"TR_v".into());
     let before = world.subscriber(11).packets();
@@ -92,18 +91,21 @@ fn packets_of_a_track_that_ended_are_not_sent() {
     assert_eq!(world.nodes[0].router.waiting(), 0);
     assert!(
         world.subscriber(11).packets() <= before + 10,
-        "only those on their way"
+        "only packets in flight may arrive"
     );
 }
 
 #[test]
-fn only_an_unfinished_frame_is_worth_waiting_for() {
+fn awaits_end_of_frame_is_true_until_the_marker_bit() {
     let mut world = world(None);
     world.run_ms(500);
     let (now, node) = (world.now, &mut world.nodes[0]);
     assert!(!node.router.awaits_end_of_frame(), "nothing waits");
     let mut layers = node.router.tracks[0].layers.iter();
-    let stream = &layers.find(|layer| layer.is_live).expect("one is").stream;
+    let stream = &layers
+        .find(|layer| layer.is_live)
+        .expect("a live layer")
+        .stream;
     let (ssrc, highest) = (stream.ssrc, stream.highest().expect("it is published"));
     for (step, marker) in [(1, false), (2, false), (3, true), (4, false)] {
         let mut packet = [0; 100];

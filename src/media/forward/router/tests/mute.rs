@@ -3,7 +3,7 @@
 use flotilla_model::id::Epoch;
 use flotilla_model::track::{Encryption, Kind};
 
-use super::agents::{Publisher, Subscriber};
+use super::clients::{Publisher, Subscriber};
 use super::world::World;
 use crate::command::PeerId;
 use crate::event::Event;
@@ -52,7 +52,7 @@ fn assert_mute_and_resume(publisher: Publisher, subscriber: fn(u64) -> Subscribe
         let times = subscriber.capture_times_ms().into_iter();
         let resumed = times.filter(|at| *at > 1_000).min().expect("media resumes");
         assert!((2_995..3_100).contains(&resumed), "{peer}: {resumed} ms");
-        subscriber.judge();
+        subscriber.assert_decodable();
         assert_eq!(subscriber.gaps(), 0);
         assert!(subscriber.drift_ms(subscriber.section.clock_rate) <= 1);
         let (reported, _) = subscriber.sender_reports.last().expect("a sender report");

@@ -1,16 +1,15 @@
-//! Publishing: identification of streams, feedback to publishers, loudness, events, order of
-//! commands.
+//! Publishing: stream identification, RTCP feedback, audio levels, events and command order.
 
 use flotilla_model::id::Epoch;
 use flotilla_model::track::Kind;
 
-use super::agents::{Publisher, Subscriber};
+use super::clients::{Publisher, Subscriber};
 use super::world::{Network, World};
 use crate::command::{PeerId, Settings};
 use crate::event::Event;
 
 #[test]
-fn streams_stay_known_through_new_offers() {
+fn ssrc_bindings_survive_renegotiation() {
     let mut world = World::new(1, 20);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
@@ -20,7 +19,8 @@ fn streams_stay_known_through_new_offers() {
     let now = world.now;
     let router = &mut world.nodes[0].router;
     router.set_receive(now, PeerId(1), vec![section.clone()]);
-    // The client publishes a second track: its sections move, rids and mids are long gone.
+    // A second track reorders the sections, after the client has stopped sending rid and mid
+    // extensions.
     let mut other = section.clone();
     other.mid = "0".to_owned();
     other.track = "TR_other".into();
@@ -29,11 +29,11 @@ fn streams_stay_known_through_new_offers() {
     world.run_ms(1_000);
     assert!(world.subscriber(2).packets() > before + 150);
     assert_eq!(world.subscriber(2).gaps(), 0);
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
 }
 
 #[test]
-fn retransmissions_without_a_name_are_placed() {
+fn rtx_without_repaired_rid_is_matched_to_its_layer() {
     let mut world = World::new(1, 21);
     world.client_network = Network {
         loss: 0.05,
@@ -41,15 +41,15 @@ fn retransmissions_without_a_name_are_placed() {
         jitter_ms: 0,
     };
     let mut publisher = Publisher::video(1, "TR_v", true);
-    publisher.names_repair = false;
-    // One section only, so the payload type is enough to find it; the layer is not declared.
+    publisher.sends_repaired_rid = false;
+    // The payload type identifies the only section, but the router must infer the layer.
     world.publish(0, publisher);
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
     world.run_ms(6_000);
     world.client_network.loss = 0.0;
     world.run_ms(500);
     assert!(world.subscriber(2).delivered() >= 0.999);
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
     let stats = world.nodes[0].router.stats(world.now);
     for layer in &stats.tracks[0].layers {
         assert!(layer.packets_repaired > 2, "{layer:?}");
@@ -58,7 +58,7 @@ fn retransmissions_without_a_name_are_placed() {
 }
 
 #[test]
-fn publishers_get_reports_and_arrival_times_of_all_layers() {
+fn publisher_gets_receiver_reports_and_twcc_for_all_layers() {
     let mut world = World::new(1, 22);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.run_ms(5_000);
@@ -73,7 +73,7 @@ fn publishers_get_reports_and_arrival_times_of_all_layers() {
 }
 
 #[test]
-fn without_arrival_times_a_bandwidth_is_offered() {
+fn publisher_without_twcc_gets_remb() {
     let mut world = World::new(1, 23);
     let mut publisher = Publisher::video(1, "TR_v", true);
     publisher.section.feedback.twcc = false;
@@ -85,7 +85,7 @@ fn without_arrival_times_a_bandwidth_is_offered() {
 }
 
 #[test]
-fn loud_tracks_are_reported_until_they_fall_silent() {
+fn audio_levels_are_reported_until_the_track_is_silent() {
     let mut world = World::new(1, 24);
     let mut loud = Publisher::audio(1, "TR_loud");
     loud.audio_level = Some(0x80 | 10);
@@ -115,7 +115,7 @@ fn loud_tracks_are_reported_until_they_fall_silent() {
 }
 
 #[test]
-fn audio_starts_at_once_and_keeps_its_level() {
+fn audio_subscription_starts_immediately_without_gaps_or_drift() {
     let mut world = World::new(1, 25);
     let mut publisher = Publisher::audio(1, "TR_a");
     publisher.audio_level = Some(33);
@@ -134,7 +134,7 @@ fn audio_starts_at_once_and_keeps_its_level() {
 }
 
 #[test]
-fn commands_may_come_in_any_order() {
+fn subscribe_before_publish_delivers_media() {
     let mut world = World::new(1, 26);
     let publisher = Publisher::single(1, "TR_v");
     let subscriber = Subscriber::new(2, "TR_v", Kind::Video, true);
@@ -149,7 +149,7 @@ fn commands_may_come_in_any_order() {
     world.subscribers.insert(PeerId(2), (0, subscriber));
     world.run_ms(1_000);
     assert!(world.subscriber(2).packets() > 100);
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
     let events = world.events(0);
     let described = events.iter().any(|event| {
         matches!(event, Event::TrackDescribed { codecs, .. }
@@ -161,7 +161,7 @@ fn commands_may_come_in_any_order() {
 }
 
 #[test]
-fn a_publisher_that_comes_back_goes_on_for_its_subscribers() {
+fn subscription_resumes_without_gaps_when_the_publisher_reconnects() {
     let mut world = World::new(1, 27);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));

@@ -1,9 +1,9 @@
-//! Two and three nodes: one relay per track, repaired per hop, driven by its receiver.
+//! Relays across two and three nodes: layer requests, per-hop retransmission, epochs and restarts.
 
 use flotilla_model::id::Epoch;
 use flotilla_model::track::{Kind, Quality};
 
-use super::agents::{Publisher, Subscriber, track_info};
+use super::clients::{Publisher, Subscriber, track_info};
 use super::world::{Network, World, node_id};
 use crate::command::PeerId;
 use crate::discard::Discard;
@@ -16,7 +16,7 @@ const BAD: Network = Network {
 };
 
 #[test]
-fn a_relay_over_a_bad_path_delivers_clean_video() {
+fn relay_over_a_lossy_link_delivers_decodable_video() {
     for seed in [30, 31, 32] {
         let mut world = World::new(2, seed);
         world.node_network = BAD;
@@ -35,7 +35,7 @@ fn a_relay_over_a_bad_path_delivers_clean_video() {
             subscriber.delivered()
         );
         assert!(subscriber.packets() > 1_800, "{}", subscriber.packets());
-        subscriber.judge();
+        subscriber.assert_decodable();
         assert_eq!(subscriber.layers().last(), Some(&2));
         assert!(subscriber.drift_ms(90_000) < 60);
         assert!(subscriber.sender_reports.len() > 5);
@@ -51,7 +51,7 @@ fn a_relay_over_a_bad_path_delivers_clean_video() {
 }
 
 #[test]
-fn only_wanted_layers_travel_and_nothing_without_subscribers() {
+fn relay_sends_only_requested_layers() {
     let mut world = World::new(2, 33);
     let publisher = Publisher::video(1, "TR_v", true);
     let info = publisher.info.clone();
@@ -71,11 +71,11 @@ fn only_wanted_layers_travel_and_nothing_without_subscribers() {
     );
     world.run_ms(3_000);
     let relays = world.nodes[0].router.stats(world.now).relays;
-    // One packet per frame, once for both.
+    // The low layer has one packet per frame, relayed once for both subscribers.
     assert!((80..130).contains(&relays[0].packets), "{relays:?}");
     assert_eq!(relays[0].wanted, Quality::Low);
     assert_eq!(world.subscriber(2).layers(), [0]);
-    world.subscriber(3).judge();
+    world.subscriber(3).assert_decodable();
     let now = world.now;
     for peer in [2, 3] {
         world.nodes[1]
@@ -100,7 +100,7 @@ fn only_wanted_layers_travel_and_nothing_without_subscribers() {
 }
 
 #[test]
-fn a_receiver_that_vanishes_is_sent_nothing() {
+fn relay_pauses_while_the_downstream_node_is_unreachable() {
     let mut world = World::new(2, 34);
     let publisher = Publisher::video(1, "TR_v", true);
     let info = publisher.info.clone();
@@ -121,8 +121,8 @@ fn a_receiver_that_vanishes_is_sent_nothing() {
 }
 
 #[test]
-fn who_is_back_does_not_wait_for_a_key_frame_that_is_due_at_another_node() {
-    for is_back in [false, true] {
+fn resumed_subscriber_gets_an_urgent_key_frame_through_a_relay() {
+    for has_resumed in [false, true] {
         let mut world = World::new(2, 36);
         let publisher = Publisher::single(1, "TR_v");
         let info = publisher.info.clone();
@@ -132,19 +132,19 @@ fn who_is_back_does_not_wait_for_a_key_frame_that_is_due_at_another_node() {
         world.run_ms(400);
         assert!(world.subscriber(2).packets() > 10);
         world.subscribe(1, Subscriber::new(3, "TR_v", Kind::Video, true));
-        if is_back {
+        if has_resumed {
             let now = world.now;
             world.nodes[1].router.peer_resumed(now, PeerId(3));
         }
         world.run_ms(300);
-        assert_eq!(world.subscriber(3).packets() > 0, is_back);
+        assert_eq!(world.subscriber(3).packets() > 0, has_resumed);
         world.run_ms(1_000);
-        world.subscriber(3).judge();
+        world.subscriber(3).assert_decodable();
     }
 }
 
 #[test]
-fn a_lower_epoch_is_refused() {
+fn relay_with_a_stale_epoch_is_refused() {
     let mut world = World::new(3, 35);
     let old = Publisher::audio(1, "TR_a");
     let info = old.info.clone();
@@ -163,7 +163,7 @@ fn a_lower_epoch_is_refused() {
     router.peer_connected(now, new.peer);
     world.publishers.insert(new.peer, (2, new));
     world.route(&info, 2, 1, 2);
-    // Its order to go back must be ignored as well.
+    // A stale command that restores the old route must also be ignored.
     world.nodes[1]
         .router
         .relay_from(now, &info, node_id(0), Epoch(1));
@@ -177,7 +177,7 @@ fn a_lower_epoch_is_refused() {
 }
 
 #[test]
-fn a_node_that_starts_anew_gets_its_tracks_again() {
+fn relay_resumes_after_the_downstream_node_restarts() {
     let mut world = World::new(2, 36);
     let publisher = Publisher::video(1, "TR_v", true);
     let info = publisher.info.clone();
@@ -195,8 +195,8 @@ fn a_node_that_starts_anew_gets_its_tracks_again() {
     world.route(&info, 0, 1, 1);
     world.run_ms(1_500);
     assert!(world.subscriber(3).packets() > 100);
-    world.subscriber(3).judge();
-    // What was sealed for the earlier start means nothing to this one.
+    world.subscriber(3).assert_decodable();
+    // Packets sealed for the previous boot id are refused.
     for mut bytes in old {
         let refused = world.inject_relay(1, &mut bytes);
         assert_eq!(refused, Err(Discard::UnknownLink));
@@ -204,7 +204,7 @@ fn a_node_that_starts_anew_gets_its_tracks_again() {
 }
 
 #[test]
-fn repeated_and_foreign_packets_are_refused() {
+fn replayed_and_tampered_relay_packets_are_refused() {
     let mut world = World::new(2, 37);
     let publisher = Publisher::audio(1, "TR_a");
     let info = publisher.info.clone();
@@ -235,7 +235,7 @@ fn repeated_and_foreign_packets_are_refused() {
 }
 
 #[test]
-fn packets_before_the_route_are_dropped_and_the_rest_follows() {
+fn relay_starts_when_the_upstream_node_learns_the_route_late() {
     let mut world = World::new(2, 38);
     let publisher = Publisher::video(1, "TR_v", true);
     let info = publisher.info.clone();
@@ -252,11 +252,11 @@ fn packets_before_the_route_are_dropped_and_the_rest_follows() {
     world.nodes[0].router.relay_to(now, &info.sid, node_id(1));
     world.run_ms(1_000);
     assert!(world.subscriber(2).packets() > 50);
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
 }
 
 #[test]
-fn a_track_passes_through_a_node_in_between() {
+fn track_is_relayed_over_two_hops() {
     let mut world = World::new(3, 39);
     let publisher = Publisher::video(1, "TR_v", true);
     let info = publisher.info.clone();
@@ -266,13 +266,13 @@ fn a_track_passes_through_a_node_in_between() {
     world.subscribe(2, Subscriber::new(2, "TR_v", Kind::Video, true));
     world.run_ms(3_000);
     let subscriber = world.subscriber(2);
-    subscriber.judge();
+    subscriber.assert_decodable();
     assert_eq!(subscriber.layers().last(), Some(&2));
     assert!(subscriber.drift_ms(90_000) <= 20);
 }
 
 #[test]
-fn muting_is_known_behind_a_relay() {
+fn mute_propagates_over_a_relay_and_suppresses_plis() {
     let mut world = World::new(2, 40);
     let publisher = Publisher::video(1, "TR_v", true);
     let info = publisher.info.clone();
@@ -302,11 +302,11 @@ fn muting_is_known_behind_a_relay() {
     world.nodes[0].router.set_muted(now, &info.sid, false);
     world.run_ms(1_000);
     assert!(plis(&mut world) > before);
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
 }
 
 #[test]
-fn an_unknown_track_is_refused_without_memory() {
+fn relay_packets_of_an_unknown_track_create_no_state() {
     let mut world = World::new(2, 41);
     let publisher = Publisher::audio(1, "TR_a");
     let info = publisher.info.clone();
@@ -329,9 +329,9 @@ fn an_unknown_track_is_refused_without_memory() {
     assert_eq!(world.nodes[1].router.stats(now).tracks.len(), 1);
 }
 
-/// After a panic a node has a new router under the same start: the keys are the same.
+/// After a panic, the new router has the same boot id and therefore the same relay keys.
 #[test]
-fn a_replaced_router_is_heard_by_other_nodes() {
+fn replaced_router_does_not_trigger_replay_protection() {
     for seed in 0..8 {
         let mut world = World::new(2, 80 + seed);
         let publisher = Publisher::video(1, "TR_v", true);
@@ -350,7 +350,7 @@ fn a_replaced_router_is_heard_by_other_nodes() {
 }
 
 #[test]
-fn a_router_without_tracks_wakes_up_for_pings_only() {
+fn idle_router_wakes_only_for_pings() {
     let mut world = World::new(2, 1);
     world.run_ms(10_300);
     let router = &world.nodes[0].router;

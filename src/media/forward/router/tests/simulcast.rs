@@ -1,10 +1,10 @@
-//! Layer choice, clean switches, repair both ways, pauses.
+//! Simulcast: layer selection, layer switches, loss recovery and pauses.
 
 use std::time::Duration;
 
 use flotilla_model::track::{Kind, Quality};
 
-use super::agents::{Publisher, Subscriber};
+use super::clients::{Publisher, Subscriber};
 use super::world::{Network, World};
 use crate::command::{PeerId, Settings};
 use crate::event::Event;
@@ -26,7 +26,7 @@ fn set_quality(world: &mut World, peer: u64, quality: Quality) {
 }
 
 #[test]
-fn every_quality_is_reached_by_a_clean_switch() {
+fn layer_switches_keep_video_decodable() {
     let mut world = World::new(1, 1);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
@@ -36,7 +36,7 @@ fn every_quality_is_reached_by_a_clean_switch() {
         world.run_ms(2_500);
     }
     let subscriber = world.subscriber(2);
-    subscriber.judge();
+    subscriber.assert_decodable();
     assert_eq!(subscriber.gaps(), 0);
     let layers = subscriber.layers();
     assert_eq!(layers.last(), Some(&2));
@@ -50,7 +50,7 @@ fn every_quality_is_reached_by_a_clean_switch() {
 }
 
 #[test]
-fn without_sender_reports_switches_align_by_arrival() {
+fn layer_switch_aligns_timestamps_by_arrival_without_sender_reports() {
     let mut world = World::new(1, 2);
     let mut publisher = Publisher::video(1, "TR_v", true);
     publisher.sends_reports = false;
@@ -62,7 +62,7 @@ fn without_sender_reports_switches_align_by_arrival() {
         world.run_ms(2_000);
     }
     let subscriber = world.subscriber(2);
-    subscriber.judge();
+    subscriber.assert_decodable();
     assert!(
         subscriber.drift_ms(90_000) < 80,
         "{}",
@@ -72,7 +72,7 @@ fn without_sender_reports_switches_align_by_arrival() {
 }
 
 #[test]
-fn five_percent_loss_is_repaired_both_ways() {
+fn nack_recovers_five_percent_loss_on_uplink_and_downlink() {
     for (seed, has_rtx) in [(3, true), (4, false), (5, true), (6, false)] {
         let mut world = World::new(1, seed);
         world.client_network = LOSSY;
@@ -89,19 +89,19 @@ fn five_percent_loss_is_repaired_both_ways() {
         let delivered = subscriber.delivered();
         assert!(delivered >= 0.999, "seed {seed}: {delivered}");
         assert!(subscriber.packets() > 2_000, "{}", subscriber.packets());
-        subscriber.judge();
+        subscriber.assert_decodable();
         let stats = world.nodes[0].router.stats(world.now);
         let top = &stats.tracks[0].layers[2];
         assert!(top.packets_repaired > 50, "{top:?}");
         assert_eq!(top.packets_lost, 0, "{top:?}");
-        // Each lost packet is asked for a little more than once.
+        // Each lost packet needs slightly more than one NACK on average.
         assert!(top.nacks < top.packets_repaired * 3 / 2, "{top:?}");
         assert!(top.packets_duplicate < top.packets / 50, "{top:?}");
     }
 }
 
 #[test]
-fn key_frames_are_asked_for_at_most_once_a_second() {
+fn plis_are_limited_to_one_per_second() {
     let mut world = World::new(1, 7);
     world.publish(0, Publisher::video(1, "TR_v", true));
     for peer in 2..6 {
@@ -120,7 +120,7 @@ fn key_frames_are_asked_for_at_most_once_a_second() {
 }
 
 #[test]
-fn a_silent_layer_is_replaced_and_comes_back() {
+fn subscriber_falls_back_while_its_layer_is_inactive() {
     let mut world = World::new(1, 8);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
@@ -131,11 +131,11 @@ fn a_silent_layer_is_replaced_and_comes_back() {
     world.publisher_mut(1).encodings[2].is_paused = false;
     world.run_ms(2_000);
     assert_eq!(world.subscriber(2).layers().last(), Some(&2));
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
 }
 
 #[test]
-fn a_pause_of_all_layers_changes_nothing() {
+fn pausing_all_layers_keeps_the_selected_layer() {
     let mut world = World::new(1, 9);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));
@@ -146,12 +146,12 @@ fn a_pause_of_all_layers_changes_nothing() {
     world.publisher_mut(1).is_stopped = false;
     world.run_ms(500);
     assert_eq!(world.subscriber(2).layers(), before);
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
     assert!(world.subscriber(2).drift_ms(90_000) <= 2);
 }
 
 #[test]
-fn padding_is_left_out_of_the_numbers() {
+fn padding_is_dropped_without_sequence_gaps() {
     let mut world = World::new(1, 10);
     let mut publisher = Publisher::video(1, "TR_v", false);
     publisher.padding = 2;
@@ -159,7 +159,7 @@ fn padding_is_left_out_of_the_numbers() {
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, false));
     world.run_ms(3_000);
     let subscriber = world.subscriber(2);
-    subscriber.judge();
+    subscriber.assert_decodable();
     assert_eq!(subscriber.gaps(), 0);
     let frames = subscriber.frames().len();
     assert!(subscriber.packets() < frames * 8 + 20);
@@ -186,7 +186,7 @@ fn sender_reports_carry_the_publishers_clock() {
 }
 
 #[test]
-fn a_narrow_path_gets_a_lower_layer() {
+fn low_remb_selects_a_lower_layer() {
     let mut world = World::new(1, 12);
     world.publish(0, Publisher::video(1, "TR_v", true));
     let mut subscriber = Subscriber::new(2, "TR_v", Kind::Video, true);
@@ -200,11 +200,11 @@ fn a_narrow_path_gets_a_lower_layer() {
     world.subscriber_mut(2).remb = Some(1_000_000);
     world.run_ms(12_000);
     assert_eq!(world.subscriber(2).layers().last(), Some(&2));
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
 }
 
 #[test]
-fn disabling_stops_and_enabling_starts_at_a_key_frame() {
+fn disabled_subscription_stops_and_resumes_at_a_key_frame() {
     let mut world = World::new(1, 13);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(
@@ -236,7 +236,7 @@ fn disabling_stops_and_enabling_starts_at_a_key_frame() {
     toggle(&mut world, true);
     world.run_ms(1_500);
     assert!(world.subscriber(2).packets() > before);
-    world.subscriber(2).judge();
+    world.subscriber(2).assert_decodable();
     assert_eq!(world.subscriber(2).gaps(), 0);
     assert!(matches!(
         world.events(0).last(),
@@ -248,7 +248,7 @@ fn disabling_stops_and_enabling_starts_at_a_key_frame() {
 }
 
 #[test]
-fn a_codec_the_subscriber_lacks_is_neither_sent_nor_asked_for() {
+fn unsupported_codec_causes_no_forwarding_or_repeated_plis() {
     let mut world = World::new(1, 14);
     world.publish(0, Publisher::video(1, "TR_v", true));
     let mut subscriber = Subscriber::new(2, "TR_v", Kind::Video, true);
@@ -266,7 +266,7 @@ fn a_codec_the_subscriber_lacks_is_neither_sent_nor_asked_for() {
 }
 
 #[test]
-fn however_many_requests_come_the_timer_runs_seldom() {
+fn timer_runs_are_rate_limited_under_frequent_settings_changes() {
     let mut world = World::new(1, 15);
     world.publish(0, Publisher::video(1, "TR_v", true));
     world.subscribe(0, Subscriber::new(2, "TR_v", Kind::Video, true));

@@ -1,4 +1,4 @@
-//! A few nodes and clients, a network between them, and time in steps of a millisecond.
+//! Simulates nodes, clients and the network between them in steps of one millisecond.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,12 +9,12 @@ use flotilla_model::track::Track as TrackInfo;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::agents::{Publisher, Subscriber};
+use super::clients::{Publisher, Subscriber};
 use crate::command::PeerId;
 use crate::event::Event;
 use crate::forward::{Router, RouterConfig, Wire};
 
-/// What a network does to packets.
+/// Loss, delay and jitter of a simulated network.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Network {
     pub(super) loss: f64,
@@ -39,8 +39,8 @@ enum To {
 #[derive(Default)]
 pub(super) struct Recorder {
     packets: Vec<(Out, Vec<u8>)>,
-    /// Packets after which it is full, if ever.
-    pub(super) room: Option<usize>,
+    /// Capacity in packets, or `None` for unlimited.
+    pub(super) capacity: Option<usize>,
 }
 
 enum Out {
@@ -61,7 +61,8 @@ impl Recorder {
 
 impl Wire for Recorder {
     fn is_full(&self) -> bool {
-        self.room.is_some_and(|room| self.packets.len() >= room)
+        self.capacity
+            .is_some_and(|capacity| self.packets.len() >= capacity)
     }
 
     fn send_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
@@ -90,15 +91,15 @@ pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) publishers: BTreeMap<PeerId, (usize, Publisher)>,
     pub(super) subscribers: BTreeMap<PeerId, (usize, Subscriber)>,
-    flying: BTreeMap<(Instant, u64), (To, Vec<u8>)>,
+    in_flight: BTreeMap<(Instant, u64), (To, Vec<u8>)>,
     order: u64,
     pub(super) client_network: Network,
     pub(super) node_network: Network,
     /// Relay datagrams and bytes sent between nodes.
     pub(super) relayed: (u64, u64),
-    /// Pairs of nodes, lower one first, between which nothing passes.
+    /// Partitioned node pairs, lower index first.
     pub(super) cut: BTreeSet<(usize, usize)>,
-    /// Relay datagrams on their way, recorded if wanted.
+    /// Captures relay datagrams if set.
     pub(super) tap: Option<Vec<Vec<u8>>>,
 }
 
@@ -139,7 +140,7 @@ impl World {
             nodes: vec![],
             publishers: BTreeMap::new(),
             subscribers: BTreeMap::new(),
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             order: 0,
             client_network: PERFECT,
             node_network: PERFECT,
@@ -160,7 +161,7 @@ impl World {
         world
     }
 
-    /// Everybody learns of a node's start.
+    /// Gives all other nodes a link to `node` with this boot id.
     fn link_to_all(&mut self, node: usize, boot: u64) {
         let now = self.now;
         for other in 0..self.nodes.len() {
@@ -172,7 +173,7 @@ impl World {
         }
     }
 
-    /// A node starts anew; it knows of the others, and they of it.
+    /// Replaces a node's router and recreates the links in both directions.
     pub(super) fn reboot(&mut self, node: usize, boot: u64) {
         self.nodes[node].router = router(self.now, node, boot);
         for other in 0..self.nodes.len() {
@@ -209,7 +210,7 @@ impl World {
         self.subscribers.insert(subscriber.peer, (node, subscriber));
     }
 
-    /// The log's route, on both ends.
+    /// Configures a relay route on both nodes.
     pub(super) fn route(&mut self, track: &TrackInfo, from: usize, to: usize, epoch: u64) {
         let now = self.now;
         let sid: &TrackSid = &track.sid;
@@ -230,11 +231,11 @@ impl World {
         };
         let delay = Duration::from_micros(network.delay_ms * 1_000 + jitter);
         self.order += 1;
-        self.flying
+        self.in_flight
             .insert((self.now + delay, self.order), (to, bytes));
     }
 
-    /// Hands a packet to a router at once, as if it came from a peer.
+    /// Delivers a peer's RTP packet to a router without network delay.
     pub(super) fn inject(&mut self, node: usize, peer: PeerId, bytes: &mut [u8]) {
         let now = self.now;
         let node = &mut self.nodes[node];
@@ -242,7 +243,7 @@ impl World {
         node.router.forward(&mut node.wire);
     }
 
-    /// Hands a relay datagram to a router at once.
+    /// Delivers a relay datagram to a router without network delay.
     pub(super) fn inject_relay(
         &mut self,
         node: usize,
@@ -263,7 +264,7 @@ impl World {
 
     fn step(&mut self) {
         let now = self.now;
-        while let Some(entry) = self.flying.first_entry() {
+        while let Some(entry) = self.in_flight.first_entry() {
             if entry.key().0 > now {
                 break;
             }

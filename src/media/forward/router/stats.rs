@@ -1,4 +1,4 @@
-//! Counters and states as plain values, for metrics and the admin interface.
+//! Collects the router's statistics for metrics and the admin API.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::forward::track::{Layer, Outbound, Track, quality_of};
 use crate::stats::{LayerStats, LinkStats, RelayStats, Stats, SubscriptionStats, TrackStats};
 
 impl Router {
-    pub(super) fn snapshot(&self, now: Instant) -> Stats {
+    pub(super) fn collect_stats(&self, now: Instant) -> Stats {
         let mut stats = Stats {
             discards: self.discards.clone(),
             packets_passed_on: self.packets_passed_on,

@@ -1,14 +1,14 @@
-//! Sound in RED, and tracks that are muted before anything was sent.
+//! RED audio, and tracks that are muted before their first packet.
 
 use flotilla_model::track::Kind;
 
-use super::agents::{Publisher, Subscriber};
+use super::clients::{Publisher, Subscriber};
 use super::world::{Network, PERFECT, World};
 use crate::command::PeerId;
 use crate::event::Event;
 use crate::rtp::packet::Fields;
 
-/// One that sends RED, and two subscribers on each of two nodes: with RED and without.
+/// Creates a RED publisher and two nodes, each with one RED and one plain Opus subscriber.
 fn call(seed: u64) -> World {
     let mut world = World::new(2, seed);
     let publisher = Publisher::red(1, "TR_a");
@@ -24,17 +24,18 @@ fn call(seed: u64) -> World {
 }
 
 #[test]
-fn red_reaches_those_who_take_it_and_the_rest_gets_opus() {
+fn subscribers_get_red_only_if_negotiated() {
     let mut world = call(1);
     world.run_ms(2_000);
     for peer in 2..6 {
         let subscriber = world.subscriber(peer);
-        subscriber.judge();
+        subscriber.assert_decodable();
         assert_eq!(subscriber.gaps(), 0);
         let (packets, repeated) = (subscriber.packets(), subscriber.repeated);
         assert!(packets > 90, "{peer}: {packets}");
         if peer % 2 == 0 {
-            // Two packets a frame here, and the second cannot carry the first, which is as old.
+            // Each test frame has two packets with one timestamp, so the second has no redundant
+            // block.
             let most = packets / 2;
             assert!(repeated + 2 > most, "{peer}: {repeated} of {packets}");
         } else {
@@ -44,8 +45,8 @@ fn red_reaches_those_who_take_it_and_the_rest_gets_opus() {
 }
 
 #[test]
-fn a_packet_in_red_is_the_same_whenever_it_is_sent() {
-    // Subscribers check that no number is used for two different packets.
+fn retransmitted_red_packet_is_identical_to_the_original() {
+    // Subscribers assert that no sequence number carries two different packets.
     let mut world = call(2);
     world.client_network = Network {
         loss: 0.1,
@@ -65,7 +66,7 @@ fn a_packet_in_red_is_the_same_whenever_it_is_sent() {
 }
 
 #[test]
-fn a_lost_packet_is_taken_from_the_next_one() {
+fn lost_packet_is_recovered_from_red() {
     let mut world = World::new(1, 3);
     let mut publisher = Publisher::red(1, "TR_a");
     publisher.is_stopped = true;
@@ -87,7 +88,7 @@ fn a_lost_packet_is_taken_from_the_next_one() {
         world.run_ms(20);
     };
     send(100, &[111, b'a']);
-    // Two blocks before the newest: one has arrived, one has not.
+    // Of the two redundant blocks, packet 100 has arrived and packet 101 has not.
     let blocks = [0xef, 0x1e, 0, 1, 0xef, 0x0f, 0, 1, 111, b'a', b'b', b'c'];
     send(102, &blocks);
     send(101, &[111, b'b']);
@@ -100,15 +101,15 @@ fn a_lost_packet_is_taken_from_the_next_one() {
 }
 
 #[test]
-fn a_track_muted_from_the_start_is_shown_and_goes_on_when_it_is_heard() {
+fn initially_muted_track_sends_blank_packets_then_media_after_unmute() {
     type Make = fn(u64) -> Subscriber;
     let plain: Make = |peer| Subscriber::new(peer, "TR_a", Kind::Audio, false);
     let red: Make = |peer| Subscriber::red(peer, "TR_a");
-    let picture: Make = |peer| Subscriber::new(peer, "TR_a", Kind::Video, true);
+    let video: Make = |peer| Subscriber::new(peer, "TR_a", Kind::Video, true);
     let kinds = [
         (Publisher::audio(1, "TR_a"), plain),
         (Publisher::red(1, "TR_a"), red),
-        (Publisher::single(1, "TR_a"), picture),
+        (Publisher::single(1, "TR_a"), video),
     ];
     for (mut publisher, subscriber) in kinds {
         let mut world = World::new(2, 4);
@@ -117,23 +118,27 @@ fn a_track_muted_from_the_start_is_shown_and_goes_on_when_it_is_heard() {
         let info = publisher.info.clone();
         world.publish(0, publisher);
         world.route(&info, 0, 1, 1);
-        // One beside the publisher, one at another node.
+        // Subscribe on the publisher's node and on another node.
         for (node, peer) in [(0, 2), (1, 3)] {
             world.subscribe(node, subscriber(peer));
         }
         let expect = |world: &World, packets: std::ops::Range<usize>| {
             for peer in [2, 3] {
-                let shown = world.subscriber(peer).packets();
-                assert!(packets.contains(&shown), "{peer}: {shown} packets");
+                let received = world.subscriber(peer).packets();
+                assert!(packets.contains(&received), "{peer}: {received} packets");
             }
         };
         world.run_ms(200);
         expect(&world, 1..5);
         world.run_ms(10_000);
         expect(&world, 5..10);
-        let shown = world.subscriber(2).packets();
+        let received = world.subscriber(2).packets();
         world.run_ms(2_000);
-        assert_eq!(world.subscriber(2).packets(), shown, "enough is enough");
+        assert_eq!(
+            world.subscriber(2).packets(),
+            received,
+            "blank packets must stop"
+        );
         let started = |event: &Event| matches!(event, Event::SubscriptionStarted { .. });
         assert!(!world.events(0).iter().any(started), "no media yet");
 
@@ -143,10 +148,13 @@ fn a_track_muted_from_the_start_is_shown_and_goes_on_when_it_is_heard() {
         world.run_ms(1_000);
         for (node, peer) in [(0, 2), (1, 3)] {
             let subscriber = world.subscriber(peer);
-            subscriber.judge();
+            subscriber.assert_decodable();
             assert_eq!(subscriber.gaps(), 0);
             let mut stamps = subscriber.arrived.windows(2);
-            assert!(stamps.all(|pair| pair[0].1 <= pair[1].1), "time goes on");
+            assert!(
+                stamps.all(|pair| pair[0].1 <= pair[1].1),
+                "timestamps must not decrease"
+            );
             assert!(world.events(node).iter().any(started));
         }
     }

@@ -1,5 +1,5 @@
-//! Clients as the tests need them: a publisher with simulcast, repair and key frames on request,
-//! and a subscriber that asks for what it lacks and judges every frame it gets.
+//! Simulated clients. The publisher supports simulcast, RTX and PLI. The subscriber sends NACKs and
+//! validates every frame.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ pub(super) const IDS: ExtensionIds = ExtensionIds {
     playout_delay: None,
 };
 
-/// Wall time of the publishers' clock at the start of the world, 32.32 seconds.
+/// The publishers' NTP time at the start of a test, in 32.32 fixed point seconds.
 const NTP_START: u64 = 3_900_000_000 << 32;
 
 pub(super) struct Outgoing {
@@ -35,7 +35,7 @@ pub(super) struct Outgoing {
     pub(super) is_rtcp: bool,
 }
 
-/// One encoding.
+/// Send state of one simulcast layer.
 pub(super) struct Encoding {
     rid: &'static str,
     ssrc: u32,
@@ -60,10 +60,10 @@ pub(super) struct Publisher {
     pub(super) section: ReceiveSection,
     pub(super) encodings: Vec<Encoding>,
     has_rtx: bool,
-    /// Sends rid and mid; stops at the first RTCP.
-    names_itself: bool,
-    /// Sends the repaired rid on retransmissions.
-    pub(super) names_repair: bool,
+    /// Whether packets carry the rid and mid extensions. Cleared by the first RTCP packet.
+    sends_rid_and_mid: bool,
+    /// Whether RTX packets carry the repaired-rid extension.
+    pub(super) sends_repaired_rid: bool,
     pub(super) sends_reports: bool,
     pub(super) is_stopped: bool,
     frame: u32,
@@ -77,7 +77,7 @@ pub(super) struct Publisher {
     start: Option<Instant>,
     /// Padding-only packets after each frame.
     pub(super) padding: u16,
-    /// Payload and time of the packet before, if sound is sent in RED.
+    /// Payload and timestamp of the previous packet, if audio is sent as RED.
     before: Option<(Vec<u8>, u32)>,
 }
 
@@ -90,7 +90,7 @@ pub(super) fn track_info(sid: &str, kind: Kind) -> TrackInfo {
 }
 
 impl Publisher {
-    /// Simulcast video with three layers.
+    /// Creates a publisher of three simulcast video layers.
     pub(super) fn video(peer: u64, sid: &str, has_rtx: bool) -> Self {
         let layers = [("q", 1), ("h", 3), ("f", 7)];
         let mut publisher = Self::new(peer, sid, Kind::Video, has_rtx);
@@ -105,7 +105,7 @@ impl Publisher {
         publisher
     }
 
-    /// One video layer with declared SSRCs.
+    /// Creates a publisher of one video layer with declared SSRCs.
     pub(super) fn single(peer: u64, sid: &str) -> Self {
         let mut publisher = Self::new(peer, sid, Kind::Video, true);
         let encoding = Encoding::new("", peer as u32 * 1_000, 5);
@@ -114,7 +114,7 @@ impl Publisher {
         publisher
     }
 
-    /// Sound, a packet every 20 ms.
+    /// Creates a publisher of Opus audio in 20 ms frames.
     pub(super) fn audio(peer: u64, sid: &str) -> Self {
         let mut publisher = Self::new(peer, sid, Kind::Audio, false);
         let encoding = Encoding::new("", peer as u32 * 1_000, 1);
@@ -123,7 +123,7 @@ impl Publisher {
         publisher
     }
 
-    /// Sound that carries each packet twice.
+    /// Creates an audio publisher that uses RED with one redundant block.
     pub(super) fn red(peer: u64, sid: &str) -> Self {
         let mut publisher = Self::audio(peer, sid);
         let red = ReceiveCodec {
@@ -178,8 +178,8 @@ impl Publisher {
             },
             encodings: vec![],
             has_rtx,
-            names_itself: true,
-            names_repair: true,
+            sends_rid_and_mid: true,
+            sends_repaired_rid: true,
             sends_reports: true,
             is_stopped: false,
             frame: 0,
@@ -305,7 +305,7 @@ impl Publisher {
         }
         let rid = encoding.rid;
         let mut elements = vec![(3, self.next_twcc())];
-        if self.names_itself {
+        if self.sends_rid_and_mid {
             elements.push((4, b"1".to_vec()));
             if !rid.is_empty() {
                 elements.push((10, rid.as_bytes().to_vec()));
@@ -352,7 +352,7 @@ impl Publisher {
     }
 
     pub(super) fn receive_rtcp(&mut self, now: Instant, bytes: &[u8]) {
-        self.names_itself = false;
+        self.sends_rid_and_mid = false;
         for packet in rtcp::packets(bytes) {
             match packet.expect("well formed") {
                 Packet::Pli { media } => {
@@ -392,7 +392,7 @@ impl Publisher {
 
     fn resend(&mut self, media: u32, sequence: u16) {
         let has_rtx = self.has_rtx;
-        let names_repair = self.names_repair;
+        let sends_repaired_rid = self.sends_repaired_rid;
         let stamp = self.next_twcc();
         let encoding = self.encoding(media);
         encoding.nacked += 1;
@@ -419,7 +419,7 @@ impl Publisher {
             fields.sequence = encoding.rtx_sequence;
             fields.ssrc = encoding.rtx_ssrc;
             payload.splice(0..0, sequence.to_be_bytes());
-            if names_repair && !encoding.rid.is_empty() {
+            if sends_repaired_rid && !encoding.rid.is_empty() {
                 elements.push((4, b"1".to_vec()));
                 elements.push((11, encoding.rid.as_bytes().to_vec()));
             }
@@ -472,15 +472,15 @@ fn build(fields: Fields, elements: &[(u8, Vec<u8>)], payload: &[u8]) -> Vec<u8> 
     bytes
 }
 
-/// A media packet as a subscriber got it.
+/// A media packet received by a subscriber.
 #[derive(Clone, Debug)]
-struct Got {
+struct ReceivedPacket {
     timestamp: u32,
     marker: bool,
     payload: Vec<u8>,
 }
 
-/// A frame put together by a subscriber.
+/// A frame reassembled by a subscriber.
 #[derive(Clone, Debug)]
 pub(super) struct Frame {
     pub(super) layer: u8,
@@ -496,21 +496,21 @@ pub(super) struct Subscriber {
     pub(super) peer: PeerId,
     pub(super) section: SendSection,
     pub(super) settings: Settings,
-    packets: BTreeMap<u64, Got>,
+    packets: BTreeMap<u64, ReceivedPacket>,
     highest: Option<u64>,
     missing: BTreeMap<u64, (Instant, u32)>,
     pub(super) uses_nack: bool,
-    /// Sends a PLI this often.
+    /// Interval between PLIs.
     pub(super) pli_every: Option<Duration>,
     next_pli: Option<Instant>,
     next_report: Option<Instant>,
     pub(super) sender_reports: Vec<(Instant, SenderInfo)>,
-    /// Bandwidth it claims.
+    /// REMB estimate to report, in bits per second.
     pub(super) remb: Option<u64>,
-    /// Packets per sending number, as on the wire: none may differ from an earlier one.
+    /// Raw packets by SSRC and sequence number, to detect SRTP index reuse.
     by_sequence: BTreeMap<(u32, u16), Vec<u8>>,
     pub(super) arrived: Vec<(Instant, u32)>,
-    /// Packets that came once more with the one behind them.
+    /// Number of redundant RED blocks received.
     pub(super) repeated: usize,
 }
 
@@ -554,7 +554,7 @@ impl Subscriber {
         }
     }
 
-    /// It takes RED.
+    /// Creates an audio subscriber that negotiated RED.
     pub(super) fn red(peer: u64, sid: &str) -> Self {
         let mut subscriber = Self::new(peer, sid, Kind::Audio, false);
         subscriber.section.pt = 63;
@@ -603,11 +603,13 @@ impl Subscriber {
         }
         self.missing.remove(&number);
         self.highest = Some(self.highest.map_or(number, |highest| highest.max(number)));
-        self.packets.entry(number).or_insert_with(|| Got {
-            timestamp: header.timestamp,
-            marker: header.marker,
-            payload: payload.to_vec(),
-        });
+        self.packets
+            .entry(number)
+            .or_insert_with(|| ReceivedPacket {
+                timestamp: header.timestamp,
+                marker: header.marker,
+                payload: payload.to_vec(),
+            });
     }
 
     pub(super) fn receive_rtcp(&mut self, now: Instant, bytes: &[u8]) {
@@ -683,7 +685,7 @@ impl Subscriber {
         out
     }
 
-    /// Share of sequence numbers that arrived, the last half second left out.
+    /// Returns the fraction of sequence numbers received, ignoring the newest 100.
     pub(super) fn delivered(&self) -> f64 {
         let first = *self.packets.keys().next().expect("something arrived");
         let last = *self.packets.keys().next_back().expect("something arrived");
@@ -722,14 +724,14 @@ impl Subscriber {
         self.packets.len()
     }
 
-    /// Sequence numbers never received between the first and the last.
+    /// Counts the missing sequence numbers between the first and last packet.
     pub(super) fn gaps(&self) -> usize {
         let first = self.packets.keys().next().copied().unwrap_or(0);
         let last = self.packets.keys().next_back().copied().unwrap_or(0);
         (last - first + 1) as usize - self.packets.len()
     }
 
-    /// Puts frames together in order of sequence numbers.
+    /// Reassembles frames in sequence number order.
     pub(super) fn frames(&self) -> Vec<Frame> {
         let mut frames: Vec<Frame> = vec![];
         let mut parts = 0;
@@ -781,12 +783,13 @@ impl Subscriber {
         frames
     }
 
-    /// The judge: what a decoder needs holds for every frame. Returns the frames.
-    pub(super) fn judge(&self) -> Vec<Frame> {
+    /// Asserts that a decoder could decode every frame. Returns the frames.
+    pub(super) fn assert_decodable(&self) -> Vec<Frame> {
         let frames = self.frames();
         assert!(!frames.is_empty(), "nothing arrived");
         assert!(frames[0].is_key, "starts without a key frame");
-        // Nobody misses what was lost before the first packet: a decoder asks for another key frame.
+        // A subscriber cannot detect loss before its first packet, so the first frame may be
+        // incomplete.
         let first = self.packets.values().next();
         let part = first
             .and_then(|got| parse(&got.payload))
@@ -803,11 +806,14 @@ impl Subscriber {
             if before.layer != after.layer || after.number != before.number + 1 {
                 assert!(
                     after.is_key,
-                    "switches inside a sequence: {before:?} {after:?}"
+                    "discontinuity without a key frame: {before:?} {after:?}"
                 );
             } else {
                 let is_excused = index == 0 && begins_late;
-                assert!(before.is_complete || is_excused, "a hole: {before:?}");
+                assert!(
+                    before.is_complete || is_excused,
+                    "incomplete frame: {before:?}"
+                );
             }
             if let (Some(before), Some(after)) = (before.picture, after.picture) {
                 assert_eq!((before.0 + 1) & 0x7fff, after.0, "picture ids {pair:?}");
@@ -818,7 +824,7 @@ impl Subscriber {
         frames
     }
 
-    /// Greatest difference between the time that passed in the stream and at the camera, ms.
+    /// Returns the largest drift between RTP time and capture time, in milliseconds.
     pub(super) fn drift_ms(&self, clock_rate: u32) -> i64 {
         let frames = self.frames();
         let first = &frames[0];
@@ -841,7 +847,7 @@ impl Subscriber {
     }
 }
 
-/// Splits a test payload into descriptor and tail.
+/// Splits a test payload into its VP8 descriptor and its trailing test metadata.
 fn parse(payload: &[u8]) -> Option<(Option<vp8::Descriptor>, [u8; 14])> {
     let tail = *payload.last_chunk::<14>()?;
     let descriptor = if payload[0] == 0xfc {
