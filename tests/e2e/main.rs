@@ -2,7 +2,6 @@
 
 mod api;
 mod blobs;
-mod connectivity;
 mod enforcement;
 mod failover;
 mod floating;
@@ -10,3 +9,8 @@ mod leader_loss;
 mod media;
 mod regions;
 mod shards;
+
+/// Tests that need root or system packages. `make test-system` runs them; `make test` does not.
+mod system {
+    mod connectivity;
+}
