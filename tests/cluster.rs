@@ -243,8 +243,9 @@ impl Node {
     /// The node does not run.
     pub fn signal(&self, name: &str) -> Result<()> {
         let pid = self.pid().context("the node does not run")?;
-        let done = Command::new("kill")
-            .args([&format!("-{name}"), &pid.to_string()])
+        // The shell has `kill` built in, so the tests need no procps.
+        let done = Command::new("sh")
+            .args(["-c", &format!("kill -{name} {pid}")])
             .status()?;
         ensure!(done.success(), "kill -{name} {pid}");
         Ok(())
@@ -283,8 +284,8 @@ impl Node {
             return Ok(());
         };
         let pid = child.id().to_string();
-        Command::new("kill")
-            .args(["-TERM", &pid])
+        Command::new("sh")
+            .args(["-c", &format!("kill -TERM {pid}")])
             .stderr(Stdio::null())
             .status()?;
         let deadline = Instant::now() + Duration::from_secs(15);

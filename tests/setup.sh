@@ -1,55 +1,90 @@
 #!/usr/bin/env bash
-# Installs what `make test` needs on Debian and is not there yet: packages, Python SDKs, JavaScript SDKs.
-# Does nothing that is done already. Needs root for Debian packages only.
+# Installs missing test dependencies, and prints each one first.
+#
+#   setup.sh python   the Python SDK and pytest, inside the repository
+#   setup.sh sdks     all Python and JavaScript SDKs, inside the repository
+#   setup.sh system   Debian packages for `make test-system`; needs root if one is missing
+#   setup.sh bench    additional Debian packages for `make bench`; needs root if one is missing
 set -euo pipefail
 cd "$(dirname "$0")/.."
-
-declare -A packages=(
-  [chromium]=chromium
-  [firefox-esr]=firefox-esr
-  [openssl]=openssl
-  [certutil]=libnss3-tools
-  [etcd]=etcd-server
-  [ip]=iproute2
-  [nft]=nftables
-  [mkfs.ext4]=e2fsprogs
-  [cmake]=cmake
-  [losetup]=mount
-  [tcpdump]=tcpdump
-  [ethtool]=ethtool
-  [cc]=gcc
-  [go]=golang-go
-)
-missing=()
-for command in "${!packages[@]}"; do
-  PATH="$PATH:/usr/sbin:/sbin" command -v "$command" >/dev/null || missing+=("${packages[$command]}")
-done
-if ((${#missing[@]})); then
-  echo "installing ${missing[*]}"
-  # A server that a package would start is not wanted: the tests start their own.
-  printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d && chmod +x /usr/sbin/policy-rc.d
-  trap 'rm -f /usr/sbin/policy-rc.d' EXIT
-  apt-get update -qq
-  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
-fi
-
 venv=tests/interop/.venv
 python=tests/interop/python
-if ! cat "$python"/{requirements,oldest,agents}.txt | cmp -s - "$venv/installed.txt"; then
-  echo "installing the Python SDKs"
+js=tests/interop/js
+policy=/usr/sbin/policy-rc.d
+backup=$policy.before-flotilla
+
+# Installs the package of each COMMAND:PACKAGE argument whose command is missing.
+# The body is a subshell, so its EXIT trap runs when the function ends.
+install_packages() (
+  missing=()
+  for pair; do
+    PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
+  done
+  ((${#missing[@]})) || exit 0
+  if ((EUID != 0)) || ! command -v apt-get >/dev/null; then
+    echo "error: these Debian packages are required: ${missing[*]}" >&2
+    exit 1
+  fi
+  echo "installing Debian packages; to remove them later: apt-get autoremove ${missing[*]}"
+  apt-get update -qq
+  # A temporary policy stops packages from starting their services.
+  restore_policy
+  trap restore_policy EXIT
+  trap 'exit 130' HUP INT TERM
+  if [[ -e $policy || -L $policy ]]; then mv "$policy" "$backup"; fi
+  printf '#!/bin/sh\n# flotilla-setup\nexit 101\n' >"$policy"
+  chmod +x "$policy"
+  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+)
+
+# Removes the temporary policy, also one left by a killed run, and restores the system's own.
+restore_policy() {
+  if grep -qsx '# flotilla-setup' "$policy"; then rm "$policy"; fi
+  if [[ -e $backup || -L $backup ]]; then mv "$backup" "$policy"; fi
+}
+
+# usage: pip_install ENVIRONMENT ARGUMENT...
+pip_install() {
+  "$venv/bin/python" -m pip --python "$1" install --quiet --disable-pip-version-check "${@:2}"
+}
+
+install_python_sdk() {
+  cmp -s "$python/requirements.txt" "$venv/requirements.txt" && return
+  echo "installing $(xargs <"$python/requirements.txt") into $venv"
   rm -rf "$venv"
   python3 -m venv "$venv"
-  pip=("$venv/bin/pip" install --quiet --disable-pip-version-check)
-  "${pip[@]}" -r "$python/requirements.txt"
-  "${pip[@]}" --no-deps --target "$venv/oldest" -r "$python/oldest.txt"
-  python3 -m venv --without-pip "$venv/agents"
-  "$venv/bin/pip" --python "$venv/agents" "${pip[@]:1}" --no-compile -r "$python/agents.txt"
-  cat "$python"/{requirements,oldest,agents}.txt >"$venv/installed.txt"
-fi
+  pip_install "$venv" -r "$python/requirements.txt"
+  cp "$python/requirements.txt" "$venv"
+}
 
-js=tests/interop/js
-if ! cmp -s "$js/package-lock.json" "$js/node_modules/.installed"; then
-  echo "installing the JavaScript SDKs"
-  (cd "$js" && npm ci --silent)
-  cp "$js/package-lock.json" "$js/node_modules/.installed"
-fi
+install_other_sdks() {
+  if ! cat "$python"/{oldest,agents}.txt | cmp -s - "$venv/others.txt"; then
+    echo "installing $(cat "$python"/{oldest,agents}.txt | xargs) into $venv"
+    rm -rf "$venv"/{oldest,agents}
+    pip_install "$venv" --no-deps --target "$venv/oldest" -r "$python/oldest.txt"
+    python3 -m venv --without-pip "$venv/agents"
+    pip_install "$venv/agents" --no-compile -r "$python/agents.txt"
+    cat "$python"/{oldest,agents}.txt >"$venv/others.txt"
+  fi
+  if ! cmp -s "$js/package-lock.json" "$js/node_modules/.installed"; then
+    echo "installing the JavaScript SDKs into $js/node_modules"
+    (cd "$js" && npm ci --silent)
+    cp "$js/package-lock.json" "$js/node_modules/.installed"
+  fi
+}
+
+for part in "${@:?name python, sdks, system or bench}"; do
+  case $part in
+  python) install_python_sdk ;;
+  sdks)
+    install_python_sdk
+    install_other_sdks
+    ;;
+  system)
+    install_packages chromium:chromium firefox-esr:firefox-esr openssl:openssl certutil:libnss3-tools \
+      ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps
+    ;;
+  bench) install_packages etcd:etcd-server ethtool:ethtool ;;
+  *) echo "error: unknown part: $part" >&2 && exit 2 ;;
+  esac
+done

@@ -258,6 +258,9 @@ fn every_file_says_what_it_is() {
         "storage",
         "raft",
         "tests",
+        "tests/bench",
+        "tests/load",
+        "tests/powercut",
         "tests/sim",
         "jepsen",
     ] {

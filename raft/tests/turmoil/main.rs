@@ -56,6 +56,9 @@ struct Options {
     /// What `cargo test` hands to every test: which ones to run.
     #[arg(hide = true)]
     filters: Vec<String>,
+    /// Name filters that exclude tests, as in libtest.
+    #[arg(long, hide = true)]
+    skip: Vec<String>,
     /// Of other tests; everything is shown here.
     #[arg(long, hide = true)]
     nocapture: bool,
@@ -67,7 +70,8 @@ struct Options {
 impl Options {
     /// Whether this test is among those that are to run.
     fn is_wanted(&self) -> bool {
-        self.filters.is_empty() || self.filters.iter().any(|name| "turmoil".contains(name))
+        let matches = |filters: &[String]| filters.iter().any(|name| "turmoil".contains(name));
+        (self.filters.is_empty() || matches(&self.filters)) && !matches(&self.skip)
     }
 }
 

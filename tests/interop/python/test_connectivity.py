@@ -6,10 +6,10 @@ import sys
 import time
 
 import pytest
+from driver import JS, PYTHON, Agent, flows
 from media import token, until
 from networks import Networks
 from test_go import program  # noqa: F401
-from test_versions import JS, PYTHON, Agent, flows
 
 SECURE_URLS = ["wss://node1.test", "wss://node2.test"]
 PLAIN_URLS = ["ws://node1.test:7880", "ws://node2.test:7880"]

@@ -18,7 +18,7 @@ def program():
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "interop-go"
     # These settings shorten the first build: no inlining, no debug data, fewer garbage collections.
     environment = dict(os.environ, CGO_ENABLED="0", GOGC="400")
-    quick = ["-gcflags=all=-l -dwarf=false", "-ldflags=-s -w"]
+    quick = ["-trimpath", "-gcflags=all=-l -dwarf=false", "-ldflags=-s -w"]
     subprocess.run(["go", "test", "-c", *quick, "-o", target, "."], cwd=GO, env=environment, timeout=1200, check=True)
     return target
 

@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Checks prerequisites. Prints one line for each that is missing or outdated, and then fails.
+# usage: require.sh rust|node|python|go|root...
+set -uo pipefail
+cd "$(dirname "$0")/.."
+status=0
+
+fail() {
+  echo "error: $1" >&2
+  status=1
+  return 1
+}
+
+# usage: at_least NAME MINIMUM URL VERSION-COMMAND...
+at_least() {
+  local name=$1 minimum=$2 url=$3
+  version=$("${@:4}" 2>/dev/null | grep -oE '[0-9]+(\.[0-9]+)+' | head -n 1)
+  printf '%s\n' "$minimum" "${version:-0}" | sort --version-sort --check=quiet ||
+    fail "$name $minimum or newer is required, found ${version:-none} (see $url)"
+}
+
+[ "$(uname -s)" = Linux ] || fail "Linux is required, found $(uname -s)" || exit
+for tool; do
+  case $tool in
+  rust)
+    at_least Rust "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)" https://rustup.rs cargo --version
+    command -v cc >/dev/null || fail "a C compiler is required (Debian: apt install build-essential)"
+    ;;
+  node)
+    at_least Node.js 20.19 https://nodejs.org node --version || continue
+    # Vite supports neither Node.js 21 nor the early releases of 22.
+    [[ $version == 20.* ]] || at_least Node.js 22.12 https://nodejs.org node --version || continue
+    command -v npm >/dev/null || fail "npm is required (see https://nodejs.org)"
+    ;;
+  python)
+    at_least Python 3.11 https://www.python.org python3 --version || continue
+    python3 -c 'import ensurepip, venv' 2>/dev/null ||
+      fail "Python's venv module is required (Debian: apt install python3-venv)"
+    ;;
+  go) at_least Go 1.26 https://go.dev/dl go version ;;
+  root) ((EUID == 0)) || fail "this target needs root; \`make test\` runs without it" ;;
+  *) fail "unknown prerequisite: $tool" ;;
+  esac
+done
+exit "$status"
