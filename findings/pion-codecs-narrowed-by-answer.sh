@@ -32,7 +32,7 @@ func main() {
 	offer := propose(offerer)
 	fmt.Println("first offer:", codecs(offer, 0))
 
-	// The other side wants VP8 for this track and says so.
+	// The answerer accepts only VP8 for this track.
 	answerer := onlyVP8()
 	check(answerer.SetRemoteDescription(offer))
 	answer, err := answerer.CreateAnswer(nil)

@@ -2,7 +2,7 @@
 # LiveKit's Python SDK 1.3.0 gives a frame's metadata to only one of the VideoStreams of a track.
 #
 # A publisher stamps every frame with a user timestamp. The subscriber opens two streams on that track, as a
-# program with a preview and a recorder would. Both get the pictures, but the second gets no timestamp.
+# program with a preview and a recorder would. Both get the frames, but the second gets no timestamp.
 # The server is LiveKit's 1.13.5.
 #
 # Output seen:

@@ -1,10 +1,10 @@
 #!/bin/sh
 # LiveKit's Python SDK 1.3.0 on Linux trusts one certificate for signalling, and refuses it for TURN.
 #
-# SSL_CERT_FILE names a private authority, and the secure WebSocket connects. The join response then names a
+# SSL_CERT_FILE names a private CA, and the secure WebSocket connects. The join response then names a
 # `turns:` server with the same name and certificate, and the SDK ends that handshake with an alert.
-# It does the same with the authority in the system's bundle.
-# So a company's own authority serves signalling, but not a network in which only TLS is open.
+# It does the same with the CA in the system's bundle.
+# So a company's own CA works for signalling, but not for media on a network that allows only TLS.
 #
 # Output seen, in both runs:
 #   signalling: accepted

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs a command with the names and the authority of a test: FOLDER/hosts, and the files of certificate.sh.
+# Runs a command with FOLDER/hosts as /etc/hosts, trusting the CA that certificate.sh wrote to FOLDER.
 #
 #   ip netns exec NAMESPACE tests/as-client.sh FOLDER COMMAND...
 set -eu

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs a command, and beside it a second one that gets only the processor time that the first leaves.
-# Fails if either fails. The second one's output is shown only if that one fails.
+# Runs FIRST, and concurrently SECOND at idle CPU priority. Fails if either fails.
+# Prints the output of SECOND only if it fails.
 # usage: beside.sh 'SECOND' FIRST...
 set -euo pipefail
 log=$(mktemp)

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Makes a server certificate for tests, and an authority that only the tests' clients trust.
+# Issues a server certificate from a test CA.
 #
 #   tests/certificate.sh FOLDER DNS:name,IP:address,...
 #
 # Writes cert.pem and key.pem. A client trusts them with SSL_CERT_FILE=FOLDER/ca.pem, and Chromium with HOME=FOLDER.
-# A second call renews the certificate and keeps the authority.
+# A second call renews the certificate and keeps the CA.
 set -euo pipefail
 cd "$1"
 new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares the time to media after a kill on other paths with that on UDP. Fails above 300 ms more.
+"""Compares failover media gaps on other transports with those on UDP. Fails if one is over 300 ms longer.
 
 usage: compare-paths.py UDP.json OTHER.json...     (reports of `chaos failover` with the same clients)
 """

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs the release build of `flotilla` in the given target folder, and starts what was packed.
+# Archives the release build of `flotilla` from the given target folder, and checks that the binary starts.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target=$(realpath "$1")

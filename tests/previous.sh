@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds flotilla of another commit into a folder of its own, for tests of upgrades.
+# Builds `flotilla` at another commit into FOLDER, for upgrade tests.
 # usage: previous.sh FOLDER [COMMIT]
 # Without a commit: the newest release tag before HEAD, or, before the first release, HEAD's first parent.
 set -euo pipefail

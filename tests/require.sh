@@ -2,7 +2,7 @@
 # Checks prerequisites. Prints one line for each that is missing or outdated, and then fails.
 # usage: require.sh rust|node|python|go|root...
 set -uo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/.." || exit
 status=0
 
 fail() {

@@ -8,7 +8,7 @@ case " $* " in
   *" --crate-name flotilla_"* | *" --crate-name chaos "*) exec "$@" -C opt-level=0 ;;
   esac
   ;;
-# Cargo builds this program last. In one piece it would leave the other cores idle.
+# Cargo builds `chaos` last, so a single codegen unit would leave the other cores idle.
 *" --crate-name chaos "*) exec "$@" -C codegen-units=4 ;;
 esac
 exec "$@"

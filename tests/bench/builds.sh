@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What builds cost, from empty target folders: a quarter of an hour on two cores. Works on a clone in a temporary folder
-# and prints lines for the table of `make bench`.
+# Measures build times from empty target folders in a temporary clone, and prints table rows for `make bench`. Takes
+# about 15 minutes on two cores.
 # usage: builds.sh [COMMIT]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -10,14 +10,14 @@ page=src/console/dist/index.html
 git -c advice.detachedHead=false clone --quiet . "$scratch/source"
 git -C "$scratch/source" checkout --quiet --detach "$(git rev-parse "${1:-HEAD}")"
 name=${1:-flotilla}
-# The page is built by `make`; here it is only looked for.
+# Reuse the built page, so the times cover only Cargo.
 install -D "$page" "$scratch/source/$page"
 cd "$scratch/source"
 export CARGO_TARGET_DIR=$scratch/target
-# What `make bench` has set. Plain `cargo` is measured with its own defaults.
+# Drop the variables that the Makefile exports, so plain `cargo` runs with its defaults.
 unset CARGO_INCREMENTAL CARGO_PROFILE_DEV_CODEGEN_UNITS CARGO_PROFILE_DEV_DEBUG RUSTC_WRAPPER
 
-# Seconds of the clock and of the processors that a command takes, in $clock and $processor.
+# Runs a command. Sets $clock to its wall time in seconds, and $processor to its CPU time in minutes.
 measure() {
   local TIMEFORMAT='%R %U %S' user system
   if ! { time "$@" >"$scratch/log" 2>&1; } 2>"$scratch/time"; then
@@ -42,4 +42,4 @@ echo "| edit one line in \`src/media\`, run its tests | $name | $clock s | | 1 o
 
 rm -rf "$CARGO_TARGET_DIR"
 measure cargo build --release --package flotilla-cli --bin flotilla
-echo "| release binary, processor time | $name | $processor min | | 1 of 1 | |"
+echo "| release binary, CPU time | $name | $processor min | | 1 of 1 | |"

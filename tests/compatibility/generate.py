@@ -2,7 +2,7 @@
 """Writes docs/compatibility.md from rows.txt and the output of test runs. `make compatibility` runs it.
 
 usage: generate.py FLOTILLA LOG...
-A row says "yes" only if it names tests and all of them have passed. A test that no log has is an error.
+A row says "yes" only if it names tests and all of them have passed. A test missing from the logs is an error.
 """
 
 import collections
@@ -13,7 +13,7 @@ import subprocess
 import sys
 
 HERE = pathlib.Path(__file__).resolve().parent
-# Lines of cargo, of pytest, and of tests/livekit/run.sh, and the client that such a test uses.
+# Maps the result lines of cargo, pytest and tests/livekit/run.sh to the default client of such tests.
 RESULTS = {
     r"^test (?:\S+::)?(?P<name>\w+) \.\.\. (?P<result>\w+)": "",
     r"\.py::(?P<name>\w+)(?:\[.*\])? (?P<result>[A-Z]+)\b": "Python",
@@ -30,9 +30,9 @@ OTHER_CLIENTS = {
     "test_demo_page": "Chromium, Python",
     "test_demo_regions": "Chromium, Node, Python",
     "test_rtc_node": "Node",
-    "test_keys_shape_*": "Python",
-    "test_keys_*": "",
-    "test_livekits_*": "",
+    "test_config_sets_room_*": "Python",
+    "test_config_*": "",
+    "test_livekit_*": "",
     "test_workers_that_*": "",
 }
 INTRODUCTION = """# Compatibility with LiveKit
@@ -61,10 +61,10 @@ class Results:
     def row(self, what, patterns="", note=""):
         tests = [name for pattern in patterns.split() for name in self.find(pattern)]
         failed = [name for name in tests if not all(self.passed[name])]
-        verdict = "no: these tests fail" if failed else ("yes" if tests else "no") + (note and f": {note}")
+        status = "no: these tests fail" if failed else ("yes" if tests else "no") + (note and f": {note}")
         clients = {one for name in tests if not failed for one in self.clients[name].split(", ") if one}
         names = "<br>".join(f"`{name}`" for name in failed or tests)
-        return f"| {what} | {verdict} | {names} | {', '.join(sorted(clients))} |\n"
+        return f"| {what} | {status} | {names} | {', '.join(sorted(clients))} |\n"
 
 
 def main(program, *logs):
@@ -81,7 +81,7 @@ def main(program, *logs):
             page += results.row(*cells)
     table = subprocess.check_output([program, "config-reference", "--livekit"], text=True)
     for key, effect in re.findall(r"^\| `(.+?)` \| (.+) \|$", table, re.MULTILINE):
-        is_read = ["every_key_of_the_table_is_read", "this test shows only that it is read"]
+        is_read = ["every_documented_key_is_parsed", "this test shows only that it is read"]
         page += results.row(f"`{key}`", *(of_keys.get(key, is_read) if effect == "honoured" else ["", "named in a warning"]))
     (HERE / "../../docs/compatibility.md").write_text(page)
 

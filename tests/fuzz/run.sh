@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Builds the fuzz targets with coverage feedback and runs them one after the other, each for MINUTES of
-# processor time, however busy the machine is; an input counts as hanging after two minutes of real time.
+# Builds the fuzz targets with coverage feedback, and runs each for MINUTES of CPU time. One input times out after
+# two minutes of wall time.
 #
 #   tests/fuzz/run.sh MINUTES [TARGET...]
 #
-# libFuzzer needs edge counters from the compiler. `cargo fuzz` asks for them too; here stable Rust
-# does, by the same flags, so that no other toolchain and no plugin has to be installed. What a run finds
-# stays beside the corpus: new inputs in `found/TARGET`, crashes in `artifacts/TARGET`.
+# libFuzzer needs edge counters from the compiler. This script passes the flags of `cargo fuzz` to stable Rust, so it
+# needs no other toolchain. New inputs go to `found/TARGET`, and crashes to `artifacts/TARGET`.
 set -euo pipefail
 minutes=${1:?how many minutes each}
 shift
@@ -45,6 +44,6 @@ for name in "${names[@]}"; do
         spent=$((spent + ${user%.*} + ${system%.*} + 1))
     done
     crashes=$(find "artifacts/$name" -name 'crash-*' -o -name 'oom-*' -o -name 'timeout-*' | wc -l)
-    echo "== $name: $spent s of processor time, $crashes crashes on record"
+    echo "== $name: $spent s of CPU time, $crashes crashes on record"
 done
 exit $failed

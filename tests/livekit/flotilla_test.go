@@ -1,5 +1,5 @@
-// Stands in for LiveKit's server in its own tests: a Flotilla process that reads the test's whole configuration.
-// A test with two servers gets a cluster of three. See run.sh.
+// Replaces LiveKit's server in its own tests with a Flotilla process that reads the test's configuration. A test
+// with two servers gets a cluster of three. See build.sh.
 package test
 
 import (
@@ -17,26 +17,26 @@ import (
 )
 
 type flotilla struct {
-	// Never set. It lets steps compile that are not run.
+	// Always nil. The embedded type lets the disabled test steps compile.
 	*service.LivekitServer
 	port      uint32
 	folder    string
 	processes []*exec.Cmd
 }
 
-var founder *flotilla
+var bootstrapNode *flotilla
 
 func newFlotilla(settings *config.Config, _ any) (*flotilla, error) {
 	folder, err := os.MkdirTemp("", "flotilla-suite")
 	node := &flotilla{port: settings.Port, folder: folder}
 	if settings.Port == defaultServerPort {
-		founder = node
+		bootstrapNode = node
 		node.launch(settings, 1, "cluster init")
 		return node, err
 	}
 	const join = "cluster join --peer 127.0.0.1:7885"
 	node.launch(settings, 2, join)
-	founder.launch(settings, 3, join)
+	bootstrapNode.launch(settings, 3, join)
 	waitFor(func() bool {
 		status, _ := exec.Command(os.Getenv("FLOTILLA_BIN"), "admin", "--address", "127.0.0.1:7886", "--json", "status").Output()
 		return strings.Count(string(status), `"voter"`) >= 3
@@ -51,7 +51,7 @@ func (node *flotilla) launch(settings *config.Config, id int, prepare string) {
 	flags := fmt.Sprintf(" --node-id %d --data-dir %s/%d --port %d --udp-port %d --rtc.tcp_port %d"+
 		" --cluster.bind 127.0.0.1:%d --admin.bind 127.0.0.1:%d --cluster.secret the-secret-of-the-suite"+
 		" --cluster.failure_detection 2s --webhook.allow_own_addresses", id, node.folder, id, port, port+1, port+2, port+5, port+6)
-	// YAML leaves out zero and false.
+	// yaml.Marshal omits zero and false, so flags carry these two settings.
 	flags += fmt.Sprintf(" --limit.signal_message_size_limit %d --room.auto_create=%t", settings.Limit.SignalMessageSizeLimit, settings.Room.AutoCreate)
 	command := func(words string) *exec.Cmd {
 		made := exec.Command(os.Getenv("FLOTILLA_BIN"), append(strings.Fields(words+flags), "--config-body", string(body))...)
@@ -63,8 +63,8 @@ func (node *flotilla) launch(settings *config.Config, id int, prepare string) {
 	orPanic(process.Start())
 	node.processes = append(node.processes, process)
 	waitFor(func() bool {
-		answer, err := http.Get(fmt.Sprintf("http://127.0.0.1:%d", port))
-		return err == nil && answer.Body.Close() == nil && answer.StatusCode == http.StatusOK
+		response, err := http.Get(fmt.Sprintf("http://127.0.0.1:%d", port))
+		return err == nil && response.Body.Close() == nil && response.StatusCode == http.StatusOK
 	})
 }
 
@@ -89,7 +89,7 @@ func (node *flotilla) Close(any) {
 	orPanic(err)
 }
 
-// The test's own time limit ends the wait.
+// waitFor polls until the condition holds or the test times out.
 func waitFor(holds func() bool) {
 	for !holds() {
 		time.Sleep(20 * time.Millisecond)

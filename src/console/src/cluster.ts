@@ -1,4 +1,4 @@
-// What the cluster says about itself, asked of whichever node answers.
+// Client for the demo API: cluster state, tokens and node kills.
 
 export interface ClusterNode {
   id: number;
@@ -42,11 +42,11 @@ export interface ClusterView {
 }
 
 /**
- * What all nodes together know of the room's takeovers: who detected the loss knows when, and the new
- * home when media came.
+ * Merges the room's takeover records from all nodes. The detecting node has the detection times, and the new home
+ * has the resume and first-packet times.
  */
-export async function askTakeovers(bases: string[], room: string): Promise<Takeover[]> {
-  const views = await Promise.allSettled(bases.map((base) => askCluster([base], room)));
+export async function fetchTakeovers(bases: string[], room: string): Promise<Takeover[]> {
+  const views = await Promise.allSettled(bases.map((base) => fetchCluster([base], room)));
   const known = new Map<string, Takeover>();
   for (const view of views) {
     if (view.status === 'rejected') continue;
@@ -66,16 +66,16 @@ export async function askTakeovers(bases: string[], room: string): Promise<Takeo
   return [...known.values()].sort((one, other) => one.decided_at - other.decided_at);
 }
 
-/** Asks each base URL in turn and returns the first answer; throws if none answers. */
-export async function askCluster(bases: string[], room: string): Promise<ClusterView> {
-  let last: unknown = new Error('no node to ask');
+/** Tries each base URL in turn and returns the first response. Throws if all fail. */
+export async function fetchCluster(bases: string[], room: string): Promise<ClusterView> {
+  let last: unknown = new Error('no node URL');
   for (const base of bases) {
     try {
-      const answer = await fetch(`${base}/demo/api/cluster?room=${encodeURIComponent(room)}`, {
+      const response = await fetch(`${base}/demo/api/cluster?room=${encodeURIComponent(room)}`, {
         signal: AbortSignal.timeout(1500),
       });
-      if (answer.ok) return (await answer.json()) as ClusterView;
-      last = new Error(`${base} answered ${answer.status}`);
+      if (response.ok) return (await response.json()) as ClusterView;
+      last = new Error(`${base} answered ${response.status}`);
     } catch (error) {
       last = error;
     }
@@ -84,15 +84,15 @@ export async function askCluster(bases: string[], room: string): Promise<Cluster
 }
 
 /** Fetches a token to join `room` as `identity`. */
-export async function askToken(base: string, room: string, identity: string): Promise<string> {
+export async function fetchToken(base: string, room: string, identity: string): Promise<string> {
   const query = new URLSearchParams({ room, identity });
-  const answer = await fetch(`${base}/demo/api/session?${query}`);
-  if (!answer.ok) throw new Error(`no token: ${answer.status} ${await answer.text()}`);
-  return ((await answer.json()) as { token: string }).token;
+  const response = await fetch(`${base}/demo/api/session?${query}`);
+  if (!response.ok) throw new Error(`no token: ${response.status} ${await response.text()}`);
+  return ((await response.json()) as { token: string }).token;
 }
 
 /** Kills a node's process (demo mode only). */
 export async function killNode(base: string, node: number): Promise<void> {
-  const answer = await fetch(`${base}/demo/api/kill?node=${node}`, { method: 'POST' });
-  if (!answer.ok) throw new Error(`node ${node} was not killed: ${answer.status}`);
+  const response = await fetch(`${base}/demo/api/kill?node=${node}`, { method: 'POST' });
+  if (!response.ok) throw new Error(`node ${node} was not killed: ${response.status}`);
 }

@@ -1,4 +1,4 @@
-// A picture that visibly moves and a tone that can be told apart: no camera or microphone needed.
+// Synthetic video and audio tracks, so the demo needs no camera or microphone.
 
 /** Draws a clock hand and a frame counter in the colour of `seed`, 30 times a second. */
 export function generatedVideo(label: string, seed: number): MediaStreamTrack {

@@ -1,9 +1,9 @@
-// The demo page: join a room from a node of your choice, see and hear everybody, watch the cluster,
-// and (in demo mode) kill a node.
+// The demo page: joins a room on a chosen node, plays its tracks and shows the cluster state. In demo mode it can
+// also kill a node.
 
 import { Room, RoomEvent, Track } from 'livekit-client';
 
-import { askCluster, askTakeovers, askToken, killNode, type ClusterView } from './cluster';
+import { fetchCluster, fetchTakeovers, fetchToken, killNode, type ClusterView } from './cluster';
 import { generatedAudio, generatedVideo } from './generated';
 import './style.css';
 import { Tiles } from './tiles';
@@ -11,7 +11,7 @@ import { Timeline } from './timeline';
 
 declare global {
   interface Window {
-    /** For tests and the curious: the room that the page is in. */
+    /** The current room and cluster view, exposed for tests and debugging. */
     flotilla: { room: Room | null; cluster: ClusterView | null };
   }
 }
@@ -33,7 +33,7 @@ const goButton = element<HTMLButtonElement>('go');
 const leaveButton = element<HTMLButtonElement>('leave');
 const status = element('status');
 const timeline = new Timeline(element<HTMLCanvasElement>('timeline'), element('takeovers'));
-const tiles = new Tiles(element('tiles'), (identity) => timeline.picture(identity));
+const tiles = new Tiles(element('tiles'), (identity) => timeline.frame(identity));
 
 const query = new URLSearchParams(location.search);
 roomInput.value = query.get('room') ?? 'harbour';
@@ -54,7 +54,7 @@ function seedOf(text: string): number {
   return seed;
 }
 
-/** Every URL worth asking: the one the page came from first, then the nodes'. */
+/** Returns the API base URLs: the page's origin first, then each node's URL. */
 function bases(): string[] {
   const nodes = window.flotilla.cluster?.nodes ?? [];
   return [home, ...nodes.map((node) => node.client_url).filter((url) => url !== home)];
@@ -65,11 +65,11 @@ async function join(): Promise<void> {
   status.textContent = 'joining …';
   const room = new Room({ adaptiveStream: false, dynacast: true });
   window.flotilla.room = room;
-  wire(room);
+  addListeners(room);
   try {
     const base = nodeSelect.value || home;
     const identity = identityInput.value;
-    const token = await askToken(base, roomInput.value, identity);
+    const token = await fetchToken(base, roomInput.value, identity);
     await room.connect(base.replace(/^http/, 'ws'), token);
     status.textContent = `in “${room.name}” as ${identity} through ${base}`;
     leaveButton.disabled = false;
@@ -97,7 +97,7 @@ async function publish(room: Room, identity: string): Promise<void> {
   }
 }
 
-function wire(room: Room): void {
+function addListeners(room: Room): void {
   room
     .on(RoomEvent.ParticipantConnected, (participant) => {
       tiles.of(participant.identity);
@@ -136,7 +136,7 @@ function wire(room: Room): void {
 
 function show(view: ClusterView): void {
   const kill = view.mode === 'demo';
-  const place = (id: number) => {
+  const nodeLabel = (id: number) => {
     const region = view.nodes.find((node) => node.id === id)?.region;
     return region ? `${region}, node ${id}` : `node ${id}`;
   };
@@ -146,7 +146,7 @@ function show(view: ClusterView): void {
   const rows = view.nodes.map((node) => {
     const row = document.createElement('tr');
     row.classList.toggle('dead', !node.alive);
-    for (const text of [place(node.id), node.role, String(node.participants)]) {
+    for (const text of [nodeLabel(node.id), node.role, String(node.participants)]) {
       row.insertCell().textContent = text;
     }
     const cell = row.insertCell();
@@ -168,39 +168,39 @@ function show(view: ClusterView): void {
 
   const routes = (view.room?.routes ?? []).map((route) => {
     const row = document.createElement('tr');
-    for (const text of [route.track, place(route.from), place(route.to)]) {
+    for (const text of [route.track, nodeLabel(route.from), nodeLabel(route.to)]) {
       row.insertCell().textContent = text;
     }
     return row;
   });
   element('routes').replaceChildren(...routes);
   for (const participant of view.room?.participants ?? []) {
-    tiles.setWhere(participant.identity, place(participant.node));
+    tiles.setHome(participant.identity, nodeLabel(participant.node));
   }
 
   const wanted = nodeSelect.value || query.get('node') || '';
   const options = [new Option('nearest (this URL)', '')];
   for (const node of view.nodes) {
-    options.push(new Option(place(node.id), node.client_url));
+    options.push(new Option(nodeLabel(node.id), node.client_url));
   }
   const before = [...nodeSelect.options].map((option) => option.value).join();
   if (before !== options.map((option) => option.value).join()) {
     nodeSelect.replaceChildren(...options);
-    const choice = options.find((option) => option.value === wanted || option.text === place(Number(wanted)));
+    const choice = options.find((option) => option.value === wanted || option.text === nodeLabel(Number(wanted)));
     nodeSelect.value = choice?.value ?? '';
   }
 }
 
 async function refresh(): Promise<void> {
   try {
-    const view = await askCluster(bases(), roomInput.value);
+    const view = await fetchCluster(bases(), roomInput.value);
     window.flotilla.cluster = view;
     show(view);
     if (window.flotilla.room) {
-      timeline.show(await askTakeovers(bases(), roomInput.value), view.room?.participants ?? []);
+      timeline.show(await fetchTakeovers(bases(), roomInput.value), view.room?.participants ?? []);
     }
   } catch {
-    element('leader').textContent = 'no node answers';
+    element('leader').textContent = 'no node responds';
   }
 }
 

@@ -1,17 +1,17 @@
-// One tile per participant: picture, name, the node that serves it and a level meter.
+// One tile per participant: video, name, home node and audio level.
 
 import { Track, type Participant, type TrackPublication } from 'livekit-client';
 
 export class Tiles {
   private readonly tiles = new Map<string, HTMLElement>();
 
-  /** `onPicture` hears of each new picture of somebody else's that is shown. */
+  /** `onFrame` is called for each rendered frame of a remote participant. */
   constructor(
     private readonly parent: HTMLElement,
-    private readonly onPicture: (identity: string) => void,
+    private readonly onFrame: (identity: string) => void,
   ) {}
 
-  /** The tile of a participant, made if it is new. */
+  /** Returns a participant's tile, and creates it if needed. */
   of(identity: string): HTMLElement {
     const present = this.tiles.get(identity);
     if (present) return present;
@@ -69,7 +69,7 @@ export class Tiles {
     if (video.dataset.followed) return;
     video.dataset.followed = 'yes';
     const next = () => {
-      this.onPicture(identity);
+      this.onFrame(identity);
       if (this.tiles.has(identity)) video.requestVideoFrameCallback(next);
     };
     video.requestVideoFrameCallback(next);
@@ -79,15 +79,15 @@ export class Tiles {
     for (const element of publication.track?.detach() ?? []) {
       if (element instanceof HTMLAudioElement) element.remove();
     }
-    if (participant.trackPublications.size === 0) this.setWhere(participant.identity, '');
+    if (participant.trackPublications.size === 0) this.setHome(participant.identity, '');
   }
 
-  setWhere(identity: string, where: string): void {
+  setHome(identity: string, where: string): void {
     const label = this.tiles.get(identity)?.querySelector('.where');
     if (label) label.textContent = where;
   }
 
-  /** `level` from 0 to 1. */
+  /** Shows a participant's audio level, from 0 to 1. */
   setLevel(identity: string, level: number): void {
     const tile = this.tiles.get(identity);
     tile?.classList.toggle('speaking', level > 0.02);

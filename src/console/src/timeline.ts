@@ -1,19 +1,18 @@
-// What a failover looks like: a row per participant with every picture that was shown, marks for what
-// happened, and a table of who moved where and how fast.
+// The failover timeline: one row of rendered frames per participant, event markers, and a table of takeovers.
 
 import type { RoomView, Takeover } from './cluster';
 
-/** Time that is shown. */
+/** Time span of the timeline. */
 const SPAN_MS = 30_000;
-/** Pictures come every 33 ms; a pause from here on is one that people see. */
+/** A longer interval between frames counts as a visible freeze. The normal interval is 33 ms. */
 const GAP_MS = 150;
 const ROW_PX = 22;
 const LABEL_PX = 110;
 const AXIS_PX = 22;
-/** Rows and takeovers shown. */
+/** Maximum numbers of timeline rows and listed takeovers. */
 const ROWS_MAX = 24;
 const TAKEOVERS_MAX = 12;
-/** A takeover's pause is looked for from so long before the decision to so long after it. */
+/** A freeze belongs to a takeover if it overlaps this window around the takeover decision. */
 const BEFORE_MS = 3_000;
 const AFTER_MS = 10_000;
 
@@ -24,9 +23,9 @@ const since = (from: number | null, to: number | null) =>
   from === null || to === null ? '' : `${Math.max(0, Math.round(to - from))} ms`;
 
 export class Timeline {
-  /** When pictures were shown, and by which node they were served then. */
-  private readonly pictures = new Map<string, { at: number; node: number }[]>();
-  /** Pauses that are over, kept as long as their takeovers are shown. */
+  /** Render time of each frame and the publisher's home at that time, by identity. */
+  private readonly frames = new Map<string, { at: number; node: number }[]>();
+  /** The last 100 completed freezes, by identity. */
   private readonly pauses = new Map<string, { from: number; to: number }[]>();
   private readonly nodes = new Map<string, number>();
   private marks: { at: number; text: string }[] = [];
@@ -38,10 +37,10 @@ export class Timeline {
     setInterval(() => this.draw(), 200);
   }
 
-  /** A picture of `identity` is shown now. */
-  picture(identity: string): void {
+  /** Records that a frame of `identity` was rendered now. */
+  frame(identity: string): void {
     const at = Date.now();
-    const row = this.pictures.get(identity) ?? [];
+    const row = this.frames.get(identity) ?? [];
     const last = row.at(-1);
     if (last && at - last.at > GAP_MS) {
       const pauses = this.pauses.get(identity) ?? [];
@@ -52,30 +51,31 @@ export class Timeline {
     row.push({ at, node: this.nodes.get(identity) ?? 0 });
     const first = row.findIndex((shown) => shown.at > at - SPAN_MS);
     if (first > 0) row.splice(0, first);
-    this.pictures.set(identity, row);
+    this.frames.set(identity, row);
   }
 
-  /** Something happened now. */
+  /** Adds an event marker at the current time. */
   mark(text: string): void {
     this.marks.push({ at: Date.now(), text });
     this.marks = this.marks.slice(-20);
   }
 
   remove(identity: string): void {
-    this.pictures.delete(identity);
+    this.frames.delete(identity);
     this.pauses.delete(identity);
   }
 
   clear(): void {
-    this.pictures.clear();
+    this.frames.clear();
     this.pauses.clear();
     this.marks = [];
   }
 
-  /** What the cluster says now. */
+  /** Updates the participants' homes and the takeover table. */
   show(takeovers: Takeover[], participants: Participants): void {
     for (const { identity, node } of participants) this.nodes.set(identity, node);
-    // A crash is decided at once for everybody, and followed by the clients' own choice of node.
+    // After a crash, the log moves all of the node's participants at once. Each client may then resume on another
+    // node.
     const rows = takeovers
       .slice(-TAKEOVERS_MAX)
       .reverse()
@@ -101,7 +101,7 @@ export class Timeline {
     this.table.replaceChildren(...rows);
   }
 
-  /** The longest pause of the participant's picture here around its takeover; `null` if none. */
+  /** Returns the participant's longest video freeze around a takeover in milliseconds, or `null`. */
   private pauseOf({ identity, decided_at }: Takeover): number | null {
     const near = (this.pauses.get(identity) ?? []).filter(
       ({ from, to }) => to > decided_at - BEFORE_MS && from < decided_at + AFTER_MS,
@@ -110,7 +110,7 @@ export class Timeline {
   }
 
   private draw(): void {
-    const rows = [...this.pictures].slice(0, ROWS_MAX);
+    const rows = [...this.frames].slice(0, ROWS_MAX);
     const width = this.canvas.clientWidth;
     const height = AXIS_PX + rows.length * ROW_PX;
     const scale = window.devicePixelRatio;
@@ -129,12 +129,12 @@ export class Timeline {
       const y = AXIS_PX + index * ROW_PX;
       context.fillStyle = ink;
       context.fillText(identity, 0, y + ROW_PX / 2, LABEL_PX - 8);
-      shown.forEach((picture, at) => {
+      shown.forEach((frame, at) => {
         const next = shown[at + 1]?.at ?? now;
-        const paused = next - picture.at > GAP_MS;
-        context.fillStyle = hue(picture.node);
-        const end = paused ? picture.at + 33 : next;
-        context.fillRect(x(picture.at), y + 3, x(end) - x(picture.at) + 0.5, ROW_PX - 6);
+        const paused = next - frame.at > GAP_MS;
+        context.fillStyle = hue(frame.node);
+        const end = paused ? frame.at + 33 : next;
+        context.fillRect(x(frame.at), y + 3, x(end) - x(frame.at) + 0.5, ROW_PX - 6);
         if (paused) {
           context.fillStyle = '#c8372d';
           context.fillRect(x(end), y + ROW_PX / 2 - 2, x(next) - x(end), 4);

@@ -156,7 +156,7 @@ impl Pending {
         let parameters = std::mem::take(&mut self.parameters);
         let mut live = Live::new(core, now, room, me);
         live.published.inherit(now, &live.me);
-        // As with LiveKit's server. Otherwise the Node SDK 1.1.0 sometimes hangs after it has joined anew.
+        // Rust-core SDKs with one peer connection get trickled candidates, as from LiveKit's server.
         live.trickles = core.single && crate::quirks::has_rust_core(&live.me.client);
         if live.me.presence.rejoins > 0 {
             // Other nodes still keep the former client's wishes under this sid.

@@ -12,13 +12,13 @@ import (
 	"github.com/pion/webrtc/v4/pkg/media"
 )
 
-// The SDK offers for the second track only what the answer for the first one left it.
+// The SDK offers a second track only with the codecs of the first answer, so that answer must keep H.264.
 func TestCodecOfEachTrack(t *testing.T) {
 	inEachMode(t, func(t *testing.T, options ...lksdk.ConnectOption) {
 		nodes := nodes(t)
 		alice := join(t, nodes[0].URL, "alice", options...)
 		bob := join(t, nodes[1].URL, "bob", options...)
-		camera := alice.film(t, false)
+		camera := alice.publishVideo(t, false)
 		bob.receives(t, "bob sees the camera", camera)
 
 		codec := webrtc.RTPCodecCapability{
@@ -40,12 +40,12 @@ func TestCodecOfEachTrack(t *testing.T) {
 	})
 }
 
-// The SDK reports a track with its first packet, and a muted one has none of its own.
+// The SDK reports a track on its first packet, so the server must send one even for a muted track.
 func TestMutedTrack(t *testing.T) {
 	inEachMode(t, func(t *testing.T, options ...lksdk.ConnectOption) {
 		nodes := nodes(t)
 		alice := join(t, nodes[0].URL, "alice", options...)
-		sids := []string{alice.speak(t), alice.film(t, false)}
+		sids := []string{alice.publishAudio(t), alice.publishVideo(t, false)}
 		mute := func(muted bool) {
 			for _, publication := range alice.LocalParticipant.TrackPublications() {
 				if local, ok := publication.(*lksdk.LocalTrackPublication); ok && slices.Contains(sids, local.SID()) {
@@ -57,7 +57,7 @@ func TestMutedTrack(t *testing.T) {
 		for index, identity := range []string{"bob", "carol"} {
 			other := join(t, nodes[index].URL, identity, options...)
 			for _, sid := range sids {
-				until(t, identity+" is told of the muted track "+sid, func() bool {
+				until(t, identity+" subscribes to the muted track "+sid, func() bool {
 					other.mu.Lock()
 					defer other.mu.Unlock()
 					return other.reported[sid] == 1
@@ -68,13 +68,13 @@ func TestMutedTrack(t *testing.T) {
 			})
 			if index == 1 {
 				mute(false)
-				other.receives(t, "the tracks go on", sids...)
+				other.receives(t, "media after unmute", sids...)
 			}
 		}
 	})
 }
 
-// h264 is a key frame in each sample: parameter sets and a slice (RFC 6184 §5.4) that hold nothing.
+// h264 provides dummy key frames, each with an SPS, a PPS and an IDR slice (RFC 6184 §5.4).
 type h264 struct{ lksdk.BaseSampleProvider }
 
 func (*h264) NextSample(context.Context) (media.Sample, error) {

@@ -11,15 +11,15 @@ import (
 	lksdk "github.com/livekit/server-sdk-go/v2"
 )
 
-func TestLostSignal(t *testing.T) {
+func TestResumeAfterSignalLoss(t *testing.T) {
 	inEachMode(t, func(t *testing.T, options ...lksdk.ConnectOption) {
 		nodes := nodes(t)
 		balancer := newBalancer(t, nodes[0])
 		alice := join(t, balancer.url, "alice", options...)
 		bob := join(t, nodes[2].URL, "bob", options...)
 		resumes(t, alice, bob, func() {
-			// Alice comes back at another node.
-			balancer.lead(nodes[1])
+			// Alice resumes on another node.
+			balancer.setBackends(nodes[1])
 			alice.Simulate(lksdk.SimulateSignalReconnect)
 		})
 	})
@@ -33,8 +33,8 @@ func TestNodeDies(t *testing.T) {
 		alice := join(t, balancer.url, "alice", options...)
 		bob := join(t, nodes[2].URL, "bob", options...)
 		resumes(t, alice, bob, func() {
-			// The SDK resumes once: a connection that a dying node still takes would make it join anew.
-			balancer.lead(nodes[1])
+			// Redirect before the kill. The SDK tries to resume only once, and then does a full reconnect.
+			balancer.setBackends(nodes[1])
 			if err := syscall.Kill(nodes[0].PID, syscall.SIGKILL); err != nil {
 				t.Fatalf("cannot kill the node: %v", err)
 			}
@@ -42,11 +42,11 @@ func TestNodeDies(t *testing.T) {
 	})
 }
 
-// resumes says that a call goes on after alice has lost her connection: she does not join anew, and bob
-// notices nothing.
-func resumes(t *testing.T, alice, bob *person, lose func()) {
+// resumes checks that media and data continue after lose breaks alice's connection. Alice must keep her sid, and bob
+// must not see her leave.
+func resumes(t *testing.T, alice, bob *participant, lose func()) {
 	t.Helper()
-	voice, camera, answer := alice.speak(t), alice.film(t, true), bob.speak(t)
+	voice, camera, answer := alice.publishAudio(t), alice.publishVideo(t, true), bob.publishAudio(t)
 	bob.receives(t, "before", voice, camera)
 	alice.receives(t, "before", answer)
 	exchange(t, alice, bob, "alice", "before")
@@ -69,14 +69,14 @@ func resumes(t *testing.T, alice, bob *person, lose func()) {
 	bob.mu.Lock()
 	defer bob.mu.Unlock()
 	if alice.LocalParticipant.SID() != sid {
-		t.Error("alice joined anew")
+		t.Error("alice did a full reconnect")
 	}
 	if len(alice.left)+len(bob.left) > 0 {
 		t.Errorf("seen to leave: %q by alice, %q by bob", alice.left, bob.left)
 	}
 }
 
-// balancer passes each connection to the first of its nodes that answers.
+// balancer forwards each connection to the first node that accepts it.
 type balancer struct {
 	url   string
 	nodes atomic.Pointer[[]node]
@@ -90,7 +90,7 @@ func newBalancer(t *testing.T, nodes ...node) *balancer {
 	}
 	t.Cleanup(func() { listener.Close() })
 	b := &balancer{url: "http://" + listener.Addr().String()}
-	b.lead(nodes...)
+	b.setBackends(nodes...)
 	go func() {
 		for {
 			client, err := listener.Accept()
@@ -103,8 +103,8 @@ func newBalancer(t *testing.T, nodes ...node) *balancer {
 	return b
 }
 
-// lead says where later connections go.
-func (b *balancer) lead(nodes ...node) {
+// setBackends sets the nodes for new connections.
+func (b *balancer) setBackends(nodes ...node) {
 	b.nodes.Store(&nodes)
 }
 

@@ -1,7 +1,7 @@
 // A long-running participant on livekit-client in Chromium, driven over JSON lines: see ../python/agent.py.
 //
-// Serves its page on loopback, so that the page is a secure context, and translates the page's clock.
-// FLOTILLA_LIVEKIT_CLIENT names the installed package to use. `republish` is one more order.
+// Serves the page on loopback, which is a secure context, and converts its timestamps to CLOCK_MONOTONIC.
+// FLOTILLA_LIVEKIT_CLIENT selects the SDK package. This agent also accepts the command `republish`.
 
 import { readFile } from 'node:fs/promises';
 import { createServer } from 'node:http';
@@ -29,25 +29,25 @@ const server = createServer(async (request, response) => {
     response.end(request.url === '/' ? html : '');
   }
 });
-await new Promise((wake) => server.listen(0, '127.0.0.1', wake));
+await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
 
 /** Monotonic milliseconds minus the page's clock. */
 let offset = 0;
-const say = (line) => process.stdout.write(`${JSON.stringify(line)}\n`);
+const emit = (line) => process.stdout.write(`${JSON.stringify(line)}\n`);
 const translate = (at) => Math.round((at + offset) * 10) / 10;
-// Nobody looks at the page: its timers and its share of the processor are those of one in front.
+// These flags give the headless page the timers and CPU priority of a foreground tab.
 const browser = await launch([
   '--disable-background-timer-throttling',
   '--disable-renderer-backgrounding',
   '--disable-backgrounding-occluded-windows',
 ]);
 const page = await browser.newPage();
-page.on('pageerror', (error) => say({ kind: 'event', at: now(), name: 'page_error', text: String(error) }));
+page.on('pageerror', (error) => emit({ kind: 'event', at: now(), name: 'page_error', text: String(error) }));
 await page.exposeFunction('report', (lines) => {
-  for (const line of lines) say({ ...line, at: Array.isArray(line.at) ? line.at.map(translate) : translate(line.at) });
+  for (const line of lines) emit({ ...line, at: Array.isArray(line.at) ? line.at.map(translate) : translate(line.at) });
 });
 
-/** The shortest of a few round trips tells the page's clock best. */
+/** Estimates the page's clock offset from the sample with the lowest RTT. Returns that RTT. */
 async function synchronise(rounds) {
   let best = Infinity;
   for (let round = 0; round < rounds; round += 1) {
@@ -61,22 +61,22 @@ async function synchronise(rounds) {
 
 await page.goto(`http://127.0.0.1:${server.address().port}/`);
 await page.waitForFunction(() => window.agent);
-let trust = await synchronise(10);
+let bestRtt = await synchronise(10);
 setInterval(async () => {
-  // Both are the machine's monotonic clock, so only a better reading replaces an earlier one.
+  // The two clocks do not drift apart, so only a sample with a lower RTT replaces the offset.
   const before = offset;
   const trip = await synchronise(1).catch(() => Infinity);
-  if (trip > trust) offset = before;
-  else trust = trip;
+  if (trip > bestRtt) offset = before;
+  else bestRtt = trip;
 }, 1000).unref();
 
 const version = await page.evaluate(() => window.agent.version);
-say({ kind: 'event', at: now(), name: 'ready', text: version });
+emit({ kind: 'event', at: now(), name: 'ready', text: version });
 for await (const line of createInterface({ input: process.stdin })) {
-  const order = JSON.parse(line);
-  if (order.do === 'join') await page.evaluate((asked) => window.agent.join(asked), order);
-  else if (order.do === 'leave') await page.evaluate(() => window.agent.leave());
-  else if (order.do === 'republish') await page.evaluate(() => window.agent.republish());
+  const command = JSON.parse(line);
+  if (command.do === 'join') await page.evaluate((asked) => window.agent.join(asked), command);
+  else if (command.do === 'leave') await page.evaluate(() => window.agent.leave());
+  else if (command.do === 'republish') await page.evaluate(() => window.agent.republish());
   else break;
 }
 await page.evaluate(() => window.agent.leave());

@@ -1,4 +1,4 @@
-// What a sound or picture of an agent means, for Node and for the page alike: see ../python/agent.py.
+// Test media and reporting shared by the Node and browser agents. See ../python/agent.py.
 
 export const TONES = Array.from({ length: 8 }, (_, index) => 400 + 200 * index);
 export const RATE = 48000;
@@ -8,7 +8,7 @@ const SLOT = RATE / 50;
 const LOUD = 300 / 32768;
 const BITS = 16;
 
-/** One turn of the code, as numbers between -1 and 1: eight tones of 20 ms. */
+/** Returns one cycle of eight 20 ms tones, as samples between -1 and 1. */
 export function cycle() {
   const samples = new Float32Array(TONES.length * SLOT);
   TONES.forEach((tone, slot) => {
@@ -21,13 +21,13 @@ export function cycle() {
 
 const table = TONES.map((tone) => 2 * Math.cos((2 * Math.PI * tone) / RATE));
 
-/** Follows the order of tones in what arrives from one publisher. */
-export class Code {
+/** Tracks the position in the tone cycle of one publisher's audio. */
+export class ToneTracker {
   #rest = new Float32Array(0);
   #last = null;
 
-  /** Feeds samples that were complete at `at`; gives the times at which the code moved on. */
-  moves(samples, at) {
+  /** Returns the times at which the tone cycle advanced. `at` is the time of the last sample. */
+  advances(samples, at) {
     const all = new Float32Array(this.#rest.length + samples.length);
     all.set(this.#rest);
     all.set(samples, this.#rest.length);
@@ -42,7 +42,7 @@ export class Code {
   }
 
   #window(samples) {
-    // Loops with an index take a third of the processor time of `for of` with destructuring.
+    // Loops with an index take a third of the CPU time of `for of` with destructuring.
     let energy = 0;
     for (let n = 0; n < WINDOW; n += 1) energy += samples[n] * samples[n];
     if (Math.sqrt(energy / WINDOW) < LOUD) {
@@ -84,7 +84,7 @@ export function drawCounter(luma, count) {
 /** The counter in a luma plane of any size; null if it cannot be read. */
 export function readCounter(luma, width, height, stride = width) {
   let count = 0;
-  // Every fourth line is enough, and an agent reads hundreds of pictures a second.
+  // Sampling every fourth row saves CPU time, because an agent reads hundreds of frames per second.
   const [top, bottom] = [Math.floor((height * 2) / 5), Math.floor((height * 3) / 5)];
   for (let bit = 0; bit < BITS; bit += 1) {
     const centre = Math.floor(((bit + 0.5) * width) / BITS);
@@ -99,20 +99,20 @@ export function readCounter(luma, width, height, stride = width) {
   return count;
 }
 
-/** Gathers what is seen and hands it on four times a second: see ../python/agent.py for the lines. */
+/** Batches arrival times and emits them every 250 ms. ../python/agent.py documents the format. */
 export class Reporter {
   #stamps = new Map();
   #data = new Map();
   #sent = { n: [], at: [], failed: [] };
 
-  constructor(say, now) {
-    this.say = say;
+  constructor(emit, now) {
+    this.emit = emit;
     this.now = () => Math.round(now() * 10) / 10;
     setInterval(() => this.flush(), 250);
   }
 
   event(name, more = {}) {
-    this.say({ kind: 'event', at: this.now(), name, ...more });
+    this.emit({ kind: 'event', at: this.now(), name, ...more });
   }
 
   stamps(media, sender, at) {
@@ -139,11 +139,11 @@ export class Reporter {
 
   flush() {
     for (const batch of [...this.#stamps.values(), ...this.#data.values()]) {
-      if (batch.at.length) this.say(batch);
+      if (batch.at.length) this.emit(batch);
     }
     this.#stamps.clear();
     this.#data.clear();
-    if (this.#sent.n.length || this.#sent.failed.length) this.say({ kind: 'sent', ...this.#sent });
+    if (this.#sent.n.length || this.#sent.failed.length) this.emit({ kind: 'sent', ...this.#sent });
     this.#sent = { n: [], at: [], failed: [] };
   }
 }
@@ -160,6 +160,6 @@ export async function numberMessages(send, counter, pause, reporter, stop) {
     } catch {
       reporter.sent(number, at, false);
     }
-    await new Promise((wake) => setTimeout(wake, pause));
+    await new Promise((resolve) => setTimeout(resolve, pause));
   }
 }

@@ -20,7 +20,7 @@ import {
   dispose,
 } from '@livekit/rtc-node';
 
-import { Code, FPS, HEIGHT, RATE, Reporter, WIDTH, cycle, drawCounter, numberMessages, readCounter } from './agent_code.mjs';
+import { ToneTracker, FPS, HEIGHT, RATE, Reporter, WIDTH, cycle, drawCounter, numberMessages, readCounter } from './agent_code.mjs';
 
 const now = () => Number(process.hrtime.bigint() / 1000n) / 1000;
 const reporter = new Reporter((line) => process.stdout.write(`${JSON.stringify(line)}\n`), now);
@@ -42,7 +42,7 @@ let session = null;
 
 const readers = new Map();
 
-/** The frames of a stream, until another stream has its name. Streams of tracks that are gone would pile up. */
+/** Yields a stream's frames, and cancels the previous stream of that name so that it does not leak. */
 async function* frames(name, stream) {
   const reader = stream.getReader();
   readers.get(name)?.cancel().catch(() => {});
@@ -51,13 +51,13 @@ async function* frames(name, stream) {
 }
 
 async function listen(track, sender) {
-  const code = new Code();
-  // Sound comes out of the jitter buffer at a steady pace, so long frames cost no precision.
+  const tracker = new ToneTracker();
+  // The jitter buffer outputs audio at a constant rate, so long frames lose no timing precision.
   const options = { sampleRate: RATE, numChannels: 1, frameSizeMs: 100 };
   for await (const frame of frames(`audio ${sender}`, new AudioStream(track, options))) {
     const at = now();
     const samples = new Float32Array(frame.data).map((sample) => sample / 32768);
-    reporter.stamps('audio', sender, code.moves(samples, at));
+    reporter.stamps('audio', sender, tracker.advances(samples, at));
   }
 }
 
@@ -72,22 +72,22 @@ async function watch(track, sender) {
 }
 
 async function publish(room, stop) {
-  const sound = new AudioSource(RATE, 1);
-  const picture = new VideoSource(WIDTH, HEIGHT);
+  const audio = new AudioSource(RATE, 1);
+  const video = new VideoSource(WIDTH, HEIGHT);
   const local = room.localParticipant;
   await local.publishTrack(
-    LocalAudioTrack.createAudioTrack('code', sound),
+    LocalAudioTrack.createAudioTrack('code', audio),
     new TrackPublishOptions({ source: TrackSource.SOURCE_MICROPHONE, dtx: false, red: false }),
   );
   await local.publishTrack(
-    LocalVideoTrack.createVideoTrack('counter', picture),
+    LocalVideoTrack.createVideoTrack('counter', video),
     new TrackPublishOptions({ source: TrackSource.SOURCE_CAMERA, simulcast: false }),
   );
   const turn = Int16Array.from(cycle(), (sample) => sample * 32767);
-  // Not returned: whoever awaits the publication must not wait for the end of the sound.
+  // The audio loop runs detached, so `publish` returns once the tracks are published.
   void (async () => {
-    // A whole turn at a time: each frame is a call across the SDK, which costs more than the sound.
-    while (!stop.aborted) await sound.captureFrame(new AudioFrame(turn, RATE, 1, turn.length));
+    // Send a whole tone cycle per frame, because the FFI call costs more than the samples.
+    while (!stop.aborted) await audio.captureFrame(new AudioFrame(turn, RATE, 1, turn.length));
   })().catch((failure) => stop.aborted || reporter.event('send_failed', { text: String(failure) }));
   let count = 0;
   const begun = now();
@@ -95,7 +95,7 @@ async function publish(room, stop) {
     if (stop.aborted) return;
     const data = new Uint8Array((WIDTH * HEIGHT * 3) / 2).fill(128);
     drawCounter(data, count++ % 65536);
-    picture.captureFrame(new VideoFrame(data, WIDTH, HEIGHT, VideoBufferType.I420));
+    video.captureFrame(new VideoFrame(data, WIDTH, HEIGHT, VideoBufferType.I420));
     setTimeout(paint, Math.max(0, begun + (count * 1000) / FPS - now()));
   };
   paint();
@@ -150,7 +150,7 @@ async function join({ url, token, hears, pause }) {
 async function leave() {
   if (session) {
     session.abort.abort();
-    const limit = new Promise((wake) => setTimeout(wake, 5000));
+    const limit = new Promise((resolve) => setTimeout(resolve, 5000));
     await Promise.race([session.room.disconnect().catch(() => {}), limit]);
   }
   session = null;
@@ -160,9 +160,9 @@ async function leave() {
 process.on('unhandledRejection', (failure) => reporter.event('rejection', { text: String(failure) }));
 reporter.event('ready');
 for await (const line of createInterface({ input: process.stdin })) {
-  const order = JSON.parse(line);
-  if (order.do === 'join') await join(order);
-  else if (order.do === 'leave') await leave();
+  const command = JSON.parse(line);
+  if (command.do === 'join') await join(command);
+  else if (command.do === 'leave') await leave();
   else break;
 }
 await leave();

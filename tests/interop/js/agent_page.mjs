@@ -2,14 +2,14 @@
 
 import { Room, RoomEvent, Track, version } from './livekit-client.esm.mjs';
 
-import { Code, FPS, HEIGHT, RATE, Reporter, WIDTH, cycle, drawCounter, numberMessages, readCounter } from './agent_code.mjs';
+import { ToneTracker, FPS, HEIGHT, RATE, Reporter, WIDTH, cycle, drawCounter, numberMessages, readCounter } from './agent_code.mjs';
 
-/** Lines of one task leave the page together, because each call costs two round trips to the driver. */
+/** Reports are batched per task, because each call costs two round trips to Playwright. */
 const lines = [];
-function say(line) {
+function emit(line) {
   if (lines.push(line) === 1) queueMicrotask(() => window.report(lines.splice(0)));
 }
-const reporter = new Reporter(say, () => performance.now());
+const reporter = new Reporter(emit, () => performance.now());
 const counter = { next: 0 };
 const events = {
   participant_connected: RoomEvent.ParticipantConnected,
@@ -37,7 +37,7 @@ RTCPeerConnection.prototype.createDataChannel = function create(...options) {
   return channel;
 };
 
-const picture = {
+const video = {
   name: 'counter',
   source: Track.Source.Camera,
   simulcast: false,
@@ -46,15 +46,15 @@ const picture = {
 };
 
 async function listen(track, sender) {
-  const code = new Code();
+  const tracker = new ToneTracker();
   const reader = new MediaStreamTrackProcessor({ track }).readable.getReader();
   for (let next = await reader.read(); !next.done; next = await reader.read()) {
     const at = performance.now();
-    const sound = next.value;
-    const samples = new Float32Array(sound.numberOfFrames);
-    sound.copyTo(samples, { planeIndex: 0, format: 'f32-planar' });
-    sound.close();
-    reporter.stamps('audio', sender, code.moves(samples, at));
+    const audio = next.value;
+    const samples = new Float32Array(audio.numberOfFrames);
+    audio.copyTo(samples, { planeIndex: 0, format: 'f32-planar' });
+    audio.close();
+    reporter.stamps('audio', sender, tracker.advances(samples, at));
   }
 }
 
@@ -75,7 +75,7 @@ async function watch(track, sender) {
   }
 }
 
-function makeSound() {
+function makeAudio() {
   const context = new AudioContext({ sampleRate: RATE });
   const turn = context.createBuffer(1, cycle().length, RATE);
   turn.copyToChannel(cycle(), 0);
@@ -86,7 +86,7 @@ function makeSound() {
   return { track: out.stream.getAudioTracks()[0], close: () => context.close() };
 }
 
-function makePicture(stop) {
+function makeVideo(stop) {
   const generator = new MediaStreamTrackGenerator({ kind: 'video' });
   const writer = generator.writable.getWriter();
   let count = 0;
@@ -117,7 +117,7 @@ async function join({ url, token, hears, pause }) {
     });
   }
   room.on(RoomEvent.TrackSubscribed, (track, _publication, participant) => {
-    // Chromium decodes remote sound only where an element plays it.
+    // Chromium decodes remote audio only where an element plays it.
     if (track.kind === Track.Kind.Audio) track.attach();
     const follow = track.kind === Track.Kind.Audio ? listen : watch;
     follow(track.mediaStreamTrack, participant.identity).catch((failure) =>
@@ -126,7 +126,7 @@ async function join({ url, token, hears, pause }) {
   });
   room.on(RoomEvent.TrackUnsubscribed, (track) => track.detach());
   room.on(RoomEvent.ConnectionQualityChanged, (quality, participant) => {
-    // An SDK that is told so for ten seconds joins anew.
+    // After ten seconds of `lost` quality, the SDK does a full reconnect.
     if (participant === room.localParticipant && quality === 'lost') reporter.event('quality_lost');
   });
   const choose = (publication, participant) => {
@@ -143,14 +143,14 @@ async function join({ url, token, hears, pause }) {
     for (const participant of room.remoteParticipants.values()) {
       for (const publication of participant.trackPublications.values()) choose(publication, participant);
     }
-    session.sound = makeSound();
-    await room.localParticipant.publishTrack(session.sound.track, {
+    session.audio = makeAudio();
+    await room.localParticipant.publishTrack(session.audio.track, {
       name: 'code',
       source: Track.Source.Microphone,
       dtx: false,
       red: false,
     });
-    await room.localParticipant.publishTrack(makePicture(abort.signal), picture);
+    await room.localParticipant.publishTrack(makeVideo(abort.signal), video);
   } catch (failure) {
     reporter.event('join_failed', { text: String(failure) });
     return;
@@ -172,7 +172,7 @@ function orderedSender(room) {
   const isResuming = () => room.state.toLowerCase().endsWith('reconnecting');
   return async (bytes) => {
     while (hasQueued && isResuming() && !room.engine.attemptingReconnect) {
-      await new Promise((wake) => setTimeout(wake, 10));
+      await new Promise((resolve) => setTimeout(resolve, 10));
     }
     hasQueued = room.engine.attemptingReconnect;
     await room.localParticipant.publishData(bytes, { reliable: true, topic: 'count' });
@@ -180,8 +180,8 @@ function orderedSender(room) {
 }
 
 /**
- * Publishes the picture anew, twice, and stops the former transceiver each time. The browser then puts the
- * last one into the first one's section, under another mid, as SDKs of protocol 19 will have it.
+ * Republishes the video twice, and stops the previous transceiver each time. The browser then reuses the first media
+ * section with a new mid, as SDKs with protocol 19 do.
  */
 async function republish() {
   const { localParticipant: me } = session.room;
@@ -191,7 +191,7 @@ async function republish() {
     const former = publisher.getTransceivers().find((transceiver) => transceiver.sender === sender);
     await me.unpublishTrack(track, false);
     former.stop();
-    await me.publishTrack(mediaStreamTrack, picture);
+    await me.publishTrack(mediaStreamTrack, video);
   }
   const sections = publisher.localDescription.sdp.matchAll(/^a=mid:(.*?)\r?$/gm);
   reporter.event('republished', { text: Array.from(sections, ([, mid]) => mid).join(' ') });
@@ -200,9 +200,9 @@ async function republish() {
 async function leave() {
   if (session) {
     session.abort.abort();
-    const limit = new Promise((wake) => setTimeout(wake, 5000));
+    const limit = new Promise((resolve) => setTimeout(resolve, 5000));
     await Promise.race([session.room.disconnect().catch(() => {}), limit]);
-    await session.sound?.close();
+    await session.audio?.close();
   }
   session = null;
   reporter.event('left');

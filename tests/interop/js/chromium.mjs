@@ -22,7 +22,7 @@ export async function launch(more = []) {
   });
 }
 
-/** Polls in the page until `probe(argument)` is truthy; says `what` if it never is. */
+/** Polls in the page until `probe(argument)` is truthy. The timeout error includes `what`. */
 export async function until(page, probe, argument, seconds, what) {
   try {
     const handle = await page.waitForFunction(probe, argument, {
@@ -32,6 +32,6 @@ export async function until(page, probe, argument, seconds, what) {
     return await handle.jsonValue();
   } catch (error) {
     const log = await page.evaluate(() => document.getElementById('log')?.innerText ?? '');
-    throw new Error(`not within ${seconds} s: ${what}\npage log:\n${log}`, { cause: error });
+    throw new Error(`timed out after ${seconds} s: ${what}\npage log:\n${log}`, { cause: error });
   }
 }

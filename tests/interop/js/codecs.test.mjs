@@ -1,5 +1,5 @@
-// Codecs and sound as browsers negotiate them: livekit-client in Chromium, with the order of codecs that other
-// browsers have, in one peer connection and in two. Publisher and subscriber are on different nodes.
+// Codec negotiation with livekit-client in Chromium, using other browsers' codec orders, with one and two peer
+// connections. Publisher and subscriber are on different nodes.
 
 import assert from 'node:assert/strict';
 import { readFile } from 'node:fs/promises';
@@ -23,7 +23,7 @@ before(async () => {
     response.setHeader('content-type', isSdk ? 'text/javascript' : 'text/html');
     response.end(isSdk ? sdk : '<!doctype html><title>codecs</title><pre id="log"></pre>');
   });
-  await new Promise((wake) => server.listen(0, '127.0.0.1', wake));
+  await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
   browser = await launch();
 });
 after(async () => {
@@ -37,7 +37,7 @@ async function token(room, identity) {
   return made.toJwt();
 }
 
-/** A participant in a page of its own. `first` and `lacking` name video codecs by their MIME type. */
+/** Joins from a new page. `first` is the preferred video MIME type, and `lacking` a disabled one. */
 async function join(node, room, identity, { single, first = null, lacking = null }) {
   const page = await browser.newPage();
   page.on('pageerror', (error) => console.log(`${identity}: ${error}`));
@@ -78,8 +78,8 @@ async function join(node, room, identity, { single, first = null, lacking = null
   return page;
 }
 
-/** Publishes the browser's test picture. */
-const publishPicture = (page, name, source, videoCodec) =>
+/** Publishes the browser's fake camera, and returns the track's sid. */
+const publishVideo = (page, name, source, videoCodec) =>
   page.evaluate(
     async ({ name, source, videoCodec }) => {
       const video = { width: 320, height: 180, frameRate: 15 };
@@ -92,9 +92,9 @@ const publishPicture = (page, name, source, videoCodec) =>
     { name, source, videoCodec },
   );
 
-/** Waits until pictures or sound of a track have been decoded; says in which codec, and which was announced. */
+/** Waits until a track is decoded. Returns the codec in use and the announced codec. */
 async function received(page, name) {
-  const look = async (name) => {
+  const probe = async (name) => {
     for (const participant of window.call.room.remoteParticipants.values()) {
       for (const publication of participant.trackPublications.values()) {
         if (publication.trackName !== name || !publication.track) continue;
@@ -111,7 +111,7 @@ async function received(page, name) {
   };
   const end = Date.now() + 30_000;
   for (;;) {
-    const found = await page.evaluate(look, name);
+    const found = await page.evaluate(probe, name);
     if (found) return found;
     if (Date.now() > end) {
       const log = await page.evaluate(() => document.getElementById('log').innerText);
@@ -125,12 +125,12 @@ for (const single of [true, false]) {
   const mode = single ? 'one connection' : 'two connections';
 
   for (const first of ['video/H264', 'video/VP8']) {
-    test(`${first} stands first in the offer, ${mode}`, { timeout: 90_000 }, async () => {
+    test(`${first} first in the offer keeps each track's codec, ${mode}`, { timeout: 90_000 }, async () => {
       const room = `codecs-${Date.now()}`;
       const publisher = await join(nodes[0], room, 'publisher', { single, first });
       const subscriber = await join(nodes[1], room, 'subscriber', { single });
-      await publishPicture(publisher, 'one', 'camera', 'h264');
-      await publishPicture(publisher, 'two', 'screen_share', 'vp8');
+      await publishVideo(publisher, 'one', 'camera', 'h264');
+      await publishVideo(publisher, 'two', 'screen_share', 'vp8');
       assert.deepEqual(await received(subscriber, 'one'), { used: 'video/H264', announced: 'video/H264' });
       assert.deepEqual(await received(subscriber, 'two'), { used: 'video/VP8', announced: 'video/VP8' });
       await publisher.close();
@@ -138,17 +138,17 @@ for (const single of [true, false]) {
     });
   }
 
-  test(`a subscriber without the codec is told, ${mode}`, { timeout: 90_000 }, async () => {
+  test(`a subscriber without the codec gets one subscription error, ${mode}`, { timeout: 90_000 }, async () => {
     const room = `codecs-${Date.now()}`;
     const publisher = await join(nodes[0], room, 'publisher', { single });
     const subscriber = await join(nodes[1], room, 'subscriber', { single, lacking: 'video/H264' });
-    const sid = await publishPicture(publisher, 'one', 'camera', 'h264');
+    const sid = await publishVideo(publisher, 'one', 'camera', 'h264');
     const failed = await until(subscriber, () => window.call.failed[0], null, 20, 'the subscription fails');
     const unsupported = 1; // SE_CODEC_UNSUPPORTED
     assert.deepEqual(failed, { sid, reason: unsupported });
-    await publishPicture(publisher, 'two', 'screen_share', 'vp8');
+    await publishVideo(publisher, 'two', 'screen_share', 'vp8');
     assert.equal((await received(subscriber, 'two')).used, 'video/VP8');
-    assert.equal(await subscriber.evaluate(() => window.call.failed.length), 1, 'it is told once');
+    assert.equal(await subscriber.evaluate(() => window.call.failed.length), 1, 'the error is reported once');
     await publisher.close();
     await subscriber.close();
   });
@@ -157,7 +157,7 @@ for (const single of [true, false]) {
     const [from, to] = [`from-${Date.now()}`, `to-${Date.now()}`];
     const mover = await join(nodes[0], from, 'mover', { single });
     const host = await join(nodes[1], to, 'host', { single });
-    await publishPicture(mover, 'one', 'camera', 'vp8');
+    await publishVideo(mover, 'one', 'camera', 'vp8');
     await mover.evaluate(() => {
       const { call } = window;
       call.room.on(call.sdk.RoomEvent.DataTrackPublished, async (track) => {
@@ -186,7 +186,7 @@ for (const single of [true, false]) {
   });
 
   test(`music arrives in stereo beside speech, ${mode}`, { timeout: 90_000 }, async () => {
-    const room = `sound-${Date.now()}`;
+    const room = `audio-${Date.now()}`;
     const publisher = await join(nodes[0], room, 'publisher', { single });
     const subscriber = await join(nodes[1], room, 'subscriber', { single });
     await publisher.evaluate(async () => {
@@ -209,38 +209,38 @@ for (const single of [true, false]) {
       const music = { name: 'music', source: 'screen_share_audio', forceStereo: true };
       await room.localParticipant.publishTrack(play(440, 880), music);
     });
-    // Sound is sent in RED unless the application says otherwise.
+    // The SDK sends audio with RED by default.
     assert.deepEqual(await received(subscriber, 'speech'), { used: 'audio/opus', announced: 'audio/opus' });
     assert.equal((await received(subscriber, 'music')).announced, 'audio/red');
     const heard = await until(
       subscriber,
       () => {
         const { call } = window;
-        if (!call.ears) {
+        if (!call.analysers) {
           const [participant] = call.room.remoteParticipants.values();
           const { track } = [...participant.trackPublications.values()].find((one) => one.trackName === 'music');
           const context = new AudioContext({ sampleRate: 48000 });
           const source = context.createMediaStreamSource(new MediaStream([track.mediaStreamTrack]));
           const splitter = new ChannelSplitterNode(context, { numberOfOutputs: 2 });
           source.connect(splitter);
-          call.ears = [0, 1].map((channel) => {
-            const ear = new AnalyserNode(context, { fftSize: 8192 });
-            splitter.connect(ear, channel);
-            return ear;
+          call.analysers = [0, 1].map((channel) => {
+            const analyser = new AnalyserNode(context, { fftSize: 8192 });
+            splitter.connect(analyser, channel);
+            return analyser;
           });
         }
-        const pitches = call.ears.map((ear) => {
-          const levels = new Float32Array(ear.frequencyBinCount);
-          ear.getFloatFrequencyData(levels);
+        const pitches = call.analysers.map((analyser) => {
+          const levels = new Float32Array(analyser.frequencyBinCount);
+          analyser.getFloatFrequencyData(levels);
           const loudest = levels.reduce((best, level, index) => (level > levels[best] ? index : best), 0);
-          return levels[loudest] > -60 ? Math.round((loudest * 48000) / ear.fftSize) : 0;
+          return levels[loudest] > -60 ? Math.round((loudest * 48000) / analyser.fftSize) : 0;
         });
         const isNear = (pitch, tone) => Math.abs(pitch - tone) < 15;
         return isNear(pitches[0], 440) && isNear(pitches[1], 880) ? pitches : null;
       },
       null,
       20,
-      'a tone of its own in each ear',
+      'each channel has its own tone',
     );
     assert.equal(heard.length, 2);
     await publisher.close();

@@ -1,4 +1,4 @@
-// What the tests of the demo share: its URL, a browser, and pages that have joined a room.
+// Shared setup for the demo tests: the URL, a browser, and pages that have joined a room.
 
 import assert from 'node:assert/strict';
 import { after, before } from 'node:test';
@@ -16,10 +16,7 @@ before(async () => {
 });
 after(async () => browser?.close());
 
-/**
- * The cluster as a page sees it. A kept-alive connection leads to the node that it was opened to, and
- * ends with it: as a browser does, this asks again over a new one.
- */
+/** Fetches the cluster view. Retries once, because a keep-alive connection may lead to a killed node. */
 export async function cluster(room) {
   const address = new URL(`/demo/api/cluster?room=${room}`, url);
   const answer = await fetch(address).catch(() => fetch(address));

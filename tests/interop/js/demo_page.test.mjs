@@ -1,5 +1,4 @@
-// The demo as a newcomer sees it: two browser pages and a Python SDK client, each on its own node,
-// see each other move and hear each other.
+// Tests `make demo`: two browser pages and a Python client exchange audio and video across three nodes.
 
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
@@ -10,29 +9,29 @@ import { test } from 'node:test';
 import { until } from './chromium.mjs';
 import { artefacts, cluster, open, python } from './demo.mjs';
 
-const guest = process.env.FLOTILLA_GUEST;
-assert.ok(guest, 'FLOTILLA_GUEST is the path of guest.py');
+const guest = process.env.FLOTILLA_DEMO_CLIENT;
+assert.ok(guest, 'FLOTILLA_DEMO_CLIENT is the path of demo_client.py');
 
-/** Whether the tile of `identity` shows pictures that change. */
-const moving = async (page, identity) => {
+/** Waits until the tile of `identity` has played more than 30 video frames. */
+const waitForVideo = async (page, identity) => {
   await until(
     page,
-    (who) => {
-      const video = document.querySelector(`[data-identity="${who}"] video`);
+    (identity) => {
+      const video = document.querySelector(`[data-identity="${identity}"] video`);
       return video && video.videoWidth > 0 && video.getVideoPlaybackQuality().totalVideoFrames > 30;
     },
     identity,
     30,
-    `moving pictures of ${identity}`,
+    `video of ${identity}`,
   );
 };
 
-/** Whether audio of `identity` arrives with energy in it, from the receiver's statistics. */
-const audible = async (page, identity) => {
+/** Waits until the receiver statistics show audio energy from `identity`. */
+const waitForAudio = async (page, identity) => {
   await until(
     page,
-    async (who) => {
-      const participant = window.flotilla.room.remoteParticipants.get(who);
+    async (identity) => {
+      const participant = window.flotilla.room.remoteParticipants.get(identity);
       for (const publication of participant?.audioTrackPublications.values() ?? []) {
         const report = await publication.track?.receiver?.getStats();
         for (const entry of report?.values() ?? []) {
@@ -43,15 +42,15 @@ const audible = async (page, identity) => {
     },
     identity,
     30,
-    `sound of ${identity}`,
+    `audio of ${identity}`,
   );
 };
 
-test('two pages and a Python client on three nodes', { timeout: 150_000 }, async () => {
+test('two pages and a Python client exchange media across three nodes', { timeout: 150_000 }, async () => {
   const room = `harbour-${Date.now()}`;
   const view = await cluster(room);
   assert.equal(view.nodes.length, 3);
-  assert.ok(view.leader, 'the page is told of the leader');
+  assert.ok(view.leader, 'the cluster view names the leader');
   const [one, two, three] = view.nodes;
 
   const anna = await open(room, 'anna', one.id);
@@ -70,8 +69,8 @@ test('two pages and a Python client on three nodes', { timeout: 150_000 }, async
       [ben, ['anna', 'guest']],
     ]) {
       for (const other of others) {
-        await moving(page, other);
-        await audible(page, other);
+        await waitForVideo(page, other);
+        await waitForAudio(page, other);
       }
     }
     assert.deepEqual(await report, { sees: ['anna', 'ben'], hears: ['anna', 'ben'] });
@@ -96,7 +95,7 @@ test('two pages and a Python client on three nodes', { timeout: 150_000 }, async
   }
 });
 
-test('the pictures go on when a node is killed', { timeout: 120_000 }, async () => {
+test('video continues when a node is killed', { timeout: 120_000 }, async () => {
   const room = `storm-${Date.now()}`;
   const { nodes } = await cluster(room);
   const [one, two] = nodes;
@@ -104,7 +103,7 @@ test('the pictures go on when a node is killed', { timeout: 120_000 }, async () 
   const ben = await open(room, 'ben', two.id);
   const frames = (page, identity) =>
     page.evaluate(
-      (who) => document.querySelector(`[data-identity="${who}"] video`).getVideoPlaybackQuality().totalVideoFrames,
+      (identity) => document.querySelector(`[data-identity="${identity}"] video`).getVideoPlaybackQuality().totalVideoFrames,
       identity,
     );
   const lines = (page) => page.locator('#log li').allTextContents();
@@ -112,8 +111,8 @@ test('the pictures go on when a node is killed', { timeout: 120_000 }, async () 
   const home = async () =>
     (await cluster(room)).room.participants.find(({ identity }) => identity === 'ben')?.node;
   try {
-    await moving(anna, 'ben');
-    await moving(ben, 'anna');
+    await waitForVideo(anna, 'ben');
+    await waitForVideo(ben, 'anna');
     const before = await sid();
     assert.equal(await home(), two.id);
     const quiet = new Map([anna, ben].map((page) => [page, 0]));
@@ -128,15 +127,15 @@ test('the pictures go on when a node is killed', { timeout: 120_000 }, async () 
       const seen = await frames(page, other);
       await until(
         page,
-        ([who, count]) => {
-          const video = document.querySelector(`[data-identity="${who}"] video`);
+        ([identity, count]) => {
+          const video = document.querySelector(`[data-identity="${identity}"] video`);
           return video?.getVideoPlaybackQuality().totalVideoFrames > count + 30;
         },
         [other, seen],
         20,
-        `pictures of ${other} after the kill`,
+        `video of ${other} after the kill`,
       );
-      // The latest come first.
+      // The page's log lists the newest line first.
       const log = await lines(page);
       const since = log.slice(0, log.length - quiet.get(page)).join();
       assert.doesNotMatch(since, /left|joined|disconnected/);
@@ -157,7 +156,7 @@ test('the pictures go on when a node is killed', { timeout: 120_000 }, async () 
   }
 });
 
-test('a page asks for a smaller layer and gets a smaller picture', { timeout: 120_000 }, async () => {
+test('the requested simulcast layer sets the resolution', { timeout: 120_000 }, async () => {
   const room = `layers-${Date.now()}`;
   const { nodes } = await cluster(room);
   const anna = await open(room, 'anna', nodes[0].id);
@@ -181,13 +180,13 @@ test('a page asks for a smaller layer and gets a smaller picture', { timeout: 12
       }
     }, quality);
   try {
-    await moving(ben, 'anna');
+    await waitForVideo(ben, 'anna');
     await ask(0);
-    await width([1, 400], 'the small picture');
+    await width([1, 400], 'the low layer');
     await ask(1);
-    await width([500, 700], 'the middle picture');
+    await width([500, 700], 'the medium layer');
     await ask(2);
-    await width([1000, 1300], 'the large picture');
+    await width([1000, 1300], 'the high layer');
   } finally {
     await anna.close();
     await ben.close();

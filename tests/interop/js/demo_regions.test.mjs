@@ -1,5 +1,5 @@
-// `make demo REGIONS=3` as a newcomer sees it: pages, a Python client and a Node client talk across
-// three regions, and the page's button kills one region after the other.
+// Tests `make demo REGIONS=3`: browser, Python and Node clients share a room across three regions. The page's button
+// kills two regions in turn.
 
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
@@ -22,7 +22,7 @@ async function eventually(what, condition) {
   }
 }
 
-/** Starts an SDK's process. It joins where the token endpoint of `node` sends it. */
+/** Starts an SDK agent, which joins at the URL returned by the token endpoint of `node`. */
 async function agent(context, identity, node, program, script) {
   const { token } = await (await fetch(new URL(`/demo/api/session?room=${room}&identity=${identity}`, url))).json();
   const headers = { Authorization: `Bearer ${token}` };
@@ -39,11 +39,11 @@ async function agent(context, identity, node, program, script) {
   return lines;
 }
 
-/** Decoded frames and audio energy that a page has of a participant. */
+/** Returns the decoded frame count and audio energy that a page has received from `identity`. */
 const received = (page, identity) =>
-  page.evaluate(async (who) => {
+  page.evaluate(async (identity) => {
     const sum = { frames: 0, energy: 0 };
-    for (const { track } of window.flotilla.room.remoteParticipants.get(who)?.trackPublications.values() ?? []) {
+    for (const { track } of window.flotilla.room.remoteParticipants.get(identity)?.trackPublications.values() ?? []) {
       for (const entry of (await track?.receiver?.getStats())?.values() ?? []) {
         if (entry.type !== 'inbound-rtp') continue;
         sum.frames += entry.framesDecoded ?? 0;
@@ -57,7 +57,7 @@ async function pageGets(page, identity) {
   let before = await received(page, identity);
   await eventually(`a page sees and hears ${identity}`, async () => {
     const now = await received(page, identity);
-    // The counters begin again with a new stream.
+    // A new stream resets the counters.
     if (now.frames < before.frames || now.energy < before.energy) before = now;
     return now.frames > before.frames + 20 && now.energy > before.energy + 0.001;
   });
@@ -69,7 +69,7 @@ async function agentGets(lines, sender) {
   await eventually(`an SDK sees and hears ${sender}`, () => count('audio') > 4 && count('video') > 4);
 }
 
-test('three SDKs talk across three regions, and go on when regions are killed', { timeout: 240_000 }, async (context) => {
+test('three SDKs talk across three regions, and continue when regions are killed', { timeout: 240_000 }, async (context) => {
   const [fra, nyc, sin] = (await cluster(room)).nodes;
   assert.deepEqual([fra.region, nyc.region, sin.region], ['fra', 'nyc', 'sin']);
   const anna = await open(room, 'anna', fra.id, '&source=none');
@@ -98,7 +98,7 @@ test('three SDKs talk across three regions, and go on when regions are killed', 
 
   for (const region of [nyc, sin]) {
     await anna.click(`#nodes tr:nth-child(${region.id}) button.kill`);
-    await eventually(`the people of ${region.region} move`, () =>
+    await eventually(`the participants of ${region.region} move`, () =>
       admin('participants', room).participants.every(({ home }) => home !== region.id),
     );
     await allFlows();

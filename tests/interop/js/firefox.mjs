@@ -2,7 +2,7 @@
 //
 // usage: firefox.mjs URL TOKEN URL TOKEN
 // Prints `ready` as the agents do, once both have media and data. Holds the call until it reads input.
-// The profile trusts the authority that ../../certificate.sh has put into HOME.
+// The profile trusts the CA that ../../certificate.sh has put into HOME.
 
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
@@ -15,7 +15,7 @@ import { text } from 'node:stream/consumers';
 async function call(words) {
   const { Room, RoomEvent, createLocalTracks } = await import('/sdk');
   const until = async (holds) => {
-    while (!(await holds())) await new Promise((wake) => setTimeout(wake, 100));
+    while (!(await holds())) await new Promise((resolve) => setTimeout(resolve, 100));
   };
   const rooms = [new Room(), new Room()];
   const heard = new Set();
@@ -53,7 +53,7 @@ const server = createServer(async (request, response) => {
   const [type, body] = request.url === '/sdk' ? ['text/javascript', sdk] : ['text/html', page];
   response.writeHead(200, { 'content-type': type }).end(body);
 });
-// With fake devices, Firefox gathers candidates only in the family that the page came by.
+// With fake devices, Firefox gathers candidates only in the address family that loaded the page.
 const hasIpv4 = Object.values(networkInterfaces()).flat().some((one) => one.family === 'IPv4' && !one.internal);
 await once(server.listen(0, hasIpv4 ? '127.0.0.1' : '::1'), 'listening');
 

@@ -1,4 +1,4 @@
-// @livekit/rtc-node on two nodes: sound, pictures, data and metadata, as published by LiveKit.
+// Tests audio, video, data and metadata between @livekit/rtc-node clients on two nodes.
 
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
@@ -39,13 +39,13 @@ async function until(condition, seconds, what) {
   while (Date.now() < deadline) {
     const value = condition();
     if (value) return value;
-    await new Promise((wake) => setTimeout(wake, 20));
+    await new Promise((resolve) => setTimeout(resolve, 20));
   }
-  throw new Error(`not within ${seconds} s: ${what}`);
+  throw new Error(`timed out after ${seconds} s: ${what}`);
 }
 
 async function join(node, name, identity) {
-  const seen = { loud: 0, pictures: 0, size: null, data: [] };
+  const seen = { loud: 0, frames: 0, size: null, data: [] };
   const room = new Room();
   room.on(RoomEvent.TrackSubscribed, async (track) => {
     if (track.kind === TrackKind.KIND_AUDIO) {
@@ -54,7 +54,7 @@ async function join(node, name, identity) {
       }
     } else {
       for await (const { frame } of new VideoStream(track)) {
-        seen.pictures += 1;
+        seen.frames += 1;
         seen.size = [frame.width, frame.height];
       }
     }
@@ -67,33 +67,33 @@ async function join(node, name, identity) {
 }
 
 async function publish(room, stop) {
-  const sound = new AudioSource(48000, 1);
-  const picture = new VideoSource(320, 180);
+  const audio = new AudioSource(48000, 1);
+  const video = new VideoSource(320, 180);
   const options = (source) => new TrackPublishOptions({ source, simulcast: false });
   const local = room.localParticipant;
   await local.publishTrack(
-    LocalAudioTrack.createAudioTrack('tone', sound),
+    LocalAudioTrack.createAudioTrack('tone', audio),
     options(TrackSource.SOURCE_MICROPHONE),
   );
   await local.publishTrack(
-    LocalVideoTrack.createVideoTrack('grey', picture),
+    LocalVideoTrack.createVideoTrack('grey', video),
     options(TrackSource.SOURCE_CAMERA),
   );
   const samples = new Int16Array(480).map((_, n) => 12000 * Math.sin((2 * Math.PI * 500 * n) / 48000));
-  // Not returned: whoever awaits the publication must not wait for the end of the tone.
+  // The audio loop runs detached, so `publish` returns once the tracks are published.
   void (async () => {
-    while (!stop.aborted) await sound.captureFrame(new AudioFrame(samples, 48000, 1, 480));
+    while (!stop.aborted) await audio.captureFrame(new AudioFrame(samples, 48000, 1, 480));
   })();
   let count = 0;
   const timer = setInterval(() => {
     const data = new Uint8Array((320 * 180 * 3) / 2).fill(128);
     data.fill((count += 7) % 256, 0, 320 * 90);
-    picture.captureFrame(new VideoFrame(data, 320, 180, VideoBufferType.I420));
+    video.captureFrame(new VideoFrame(data, 320, 180, VideoBufferType.I420));
   }, 66);
   stop.addEventListener('abort', () => clearInterval(timer));
 }
 
-test('two rtc-node clients on two nodes', { timeout: 90_000 }, async () => {
+test('two rtc-node clients exchange media, data and metadata across nodes', { timeout: 90_000 }, async () => {
   const name = `rtc-node-${Date.now()}`;
   const stop = new AbortController();
   const one = await join(nodes[0], name, 'one');
@@ -102,8 +102,8 @@ test('two rtc-node clients on two nodes', { timeout: 90_000 }, async () => {
     await publish(one.room, stop.signal);
     await publish(two.room, stop.signal);
     for (const { seen } of [one, two]) {
-      await until(() => seen.loud >= 20, 20, 'sound arrives');
-      await until(() => seen.pictures >= 20, 20, 'pictures arrive');
+      await until(() => seen.loud >= 20, 20, 'audio arrives');
+      await until(() => seen.frames >= 20, 20, 'frames arrive');
       assert.deepEqual(seen.size, [320, 180]);
     }
 

@@ -1,12 +1,12 @@
-"""A long-running participant on the Python SDK, driven over JSON lines; `jepsen` starts and judges it.
+"""A long-running participant on the Python SDK, driven over JSON lines; `jepsen` and driver.py start it.
 
 usage: agent.py
 stdin   {"do": "join", "url": …, "token": …, "hears": null or [IDENTITY, …], "pause": MS} | {"do": "leave"} | {"do": "quit"}
-stdout  what it sees, each with the time of CLOCK_MONOTONIC in milliseconds; batches four times a second
+stdout  events and arrival times, in CLOCK_MONOTONIC milliseconds; arrival times are batched every 250 ms
 
-The sound it sends is a code: eight tones of 20 ms in a fixed order. A receiver notes the time whenever the
-code moves on. What a jitter buffer invents to bridge a hole repeats the last tone, so it is not taken for
-sound. Pictures carry a counter and are noted when it changes.
+The audio is a fixed cycle of eight 20 ms tones. A receiver records the time of each step in that cycle.
+Packet loss concealment repeats the last tone, so it does not count as received audio.
+Video frames carry a counter, and a receiver records the time of each change.
 """
 
 import asyncio
@@ -48,14 +48,14 @@ def now_ms():
     return time.monotonic() * 1000
 
 
-class Code:
-    """Follows the order of tones in what arrives from one publisher."""
+class ToneTracker:
+    """Tracks the position in the tone cycle of one publisher's audio."""
 
     def __init__(self):
         self.last = None
 
-    def moves(self, samples, at):
-        """The times at which the code moved on, in samples that were complete at `at`."""
+    def advances(self, samples, at):
+        """Returns the times at which the tone cycle advanced. `at` is the time of the last sample."""
         windows = samples.reshape(-1, WINDOW)
         loud = numpy.sqrt((windows**2).mean(axis=1)) >= LOUD
         tones = numpy.abs(windows @ BASIS).argmax(axis=1)
@@ -68,7 +68,7 @@ class Code:
 
 
 def read_counter(frame):
-    """As in `media`, with fewer steps: an agent reads hundreds of pictures a second."""
+    """A faster `media.read_counter`, because an agent reads hundreds of frames per second."""
     i420 = frame if frame.type == rtc.VideoBufferType.I420 else frame.convert(rtc.VideoBufferType.I420)
     width, height = i420.width, i420.height
     luma = numpy.frombuffer(i420.data, dtype=numpy.uint8)[: width * height].reshape(height, width)
@@ -81,7 +81,7 @@ def read_counter(frame):
 
 
 class Agent:
-    """One participant, for as long as the process lives."""
+    """The participant that this process controls."""
 
     def __init__(self):
         self.room = None
@@ -91,12 +91,12 @@ class Agent:
         self.sent, self.unsent = ([], []), []
         self.count = 0
 
-    def say(self, **line):
+    def emit(self, **line):
         sys.stdout.write(json.dumps(line, separators=(",", ":")) + "\n")
         sys.stdout.flush()
 
     def event(self, name, **more):
-        self.say(kind="event", at=round(now_ms(), 2), name=name, **more)
+        self.emit(kind="event", at=round(now_ms(), 2), name=name, **more)
 
     async def join(self, url, token, hears, pause):
         room = self.room = rtc.Room()
@@ -104,7 +104,7 @@ class Agent:
             room.on(name, lambda *args, name=name: self.seen(name, args))
         room.on("track_subscribed", self.subscribed)
         if hears is not None:
-            room.on("track_published", lambda publication, who: self.choose(publication, who, hears))
+            room.on("track_published", lambda publication, remote: self.choose(publication, remote, hears))
             room.on("reconnected", lambda: self.choose_all(room, hears))
         room.on("data_received", self.received)
         try:
@@ -112,14 +112,14 @@ class Agent:
             if hears is not None:
                 self.choose_all(room, hears)
             local = room.local_participant
-            sound = rtc.AudioSource(SAMPLE_RATE, 1)
+            audio = rtc.AudioSource(SAMPLE_RATE, 1)
             await local.publish_track(
-                rtc.LocalAudioTrack.create_audio_track("code", sound),
+                rtc.LocalAudioTrack.create_audio_track("code", audio),
                 rtc.TrackPublishOptions(source=rtc.TrackSource.SOURCE_MICROPHONE, dtx=False, red=False),
             )
-            picture = rtc.VideoSource(WIDTH, HEIGHT)
+            video = rtc.VideoSource(WIDTH, HEIGHT)
             await local.publish_track(
-                rtc.LocalVideoTrack.create_video_track("counter", picture),
+                rtc.LocalVideoTrack.create_video_track("counter", video),
                 rtc.TrackPublishOptions(
                     source=rtc.TrackSource.SOURCE_CAMERA, simulcast=False, video_codec=rtc.VideoCodec.VP8
                 ),
@@ -128,8 +128,8 @@ class Agent:
             self.event("join_failed", text=repr(failure))
             return
         self.tasks += [
-            asyncio.create_task(self.speak(sound)),
-            asyncio.create_task(self.paint(picture)),
+            asyncio.create_task(self.send_audio(audio)),
+            asyncio.create_task(self.paint(video)),
             asyncio.create_task(self.number_messages(room, pause / 1000)),
         ]
         self.event("joined", sid=local.sid)
@@ -146,30 +146,30 @@ class Agent:
         self.event("left")
 
     def choose_all(self, room, hears):
-        for who in room.remote_participants.values():
-            for publication in who.track_publications.values():
-                self.choose(publication, who, hears)
+        for remote in room.remote_participants.values():
+            for publication in remote.track_publications.values():
+                self.choose(publication, remote, hears)
 
     @staticmethod
-    def choose(publication, who, hears):
-        # As it stands, not as it is remembered: a session that begins anew has forgotten it.
-        if who.identity in hears and publication.track is None:
+    def choose(publication, remote, hears):
+        # Check the publication's current state, because a full reconnect resets subscriptions.
+        if remote.identity in hears and publication.track is None:
             publication.set_subscribed(True)
 
     def seen(self, name, args):
-        who = next((a.identity for a in args if isinstance(a, rtc.RemoteParticipant)), None)
+        remote = next((a.identity for a in args if isinstance(a, rtc.RemoteParticipant)), None)
         text = next((str(a) for a in args if isinstance(a, (int, str))), None)
         sid = self.room.local_participant.sid if name == "reconnected" else None
-        self.event(name, who=who, text=text, sid=sid)
+        self.event(name, who=remote, text=text, sid=sid)
 
-    async def speak(self, source):
+    async def send_audio(self, source):
         cycle = numpy.concatenate(
             [
                 numpy.sin(2 * numpy.pi * tone * numpy.arange(SLOT_MS * SAMPLE_RATE // 1000) / SAMPLE_RATE)
                 for tone in TONES
             ]
         )
-        # A whole turn at a time: each frame is a call across the SDK, which costs more than the sound.
+        # Send a whole tone cycle per frame, because the FFI call costs more than the samples.
         turn = (cycle * 12_000).astype(numpy.int16)
         while True:
             await source.capture_frame(rtc.AudioFrame(turn.tobytes(), SAMPLE_RATE, 1, len(turn)))
@@ -195,21 +195,21 @@ class Agent:
 
     def subscribed(self, track, _publication, participant):
         follow = self.listen if track.kind == rtc.TrackKind.KIND_AUDIO else self.watch
-        # The SDK never ends the stream of a track that is gone, and every open stream costs time at each frame.
+        # The SDK keeps the stream of a removed track open, and each open stream costs CPU time per frame.
         name = f"{participant.identity} {track.kind}"
         for former in [task for task in self.tasks if task.get_name() == name]:
             former.cancel()
         self.tasks.append(asyncio.create_task(follow(track, participant.identity), name=name))
 
     async def listen(self, track, identity):
-        code = Code()
+        tracker = ToneTracker()
         stamps = self.stamps.setdefault(("audio", identity), [])
-        # Sound comes out of the jitter buffer at a steady pace, so long frames cost no precision.
+        # The jitter buffer outputs audio at a constant rate, so long frames lose no timing precision.
         stream = rtc.AudioStream(track, sample_rate=SAMPLE_RATE, num_channels=1, frame_size_ms=FRAME_MS)
         try:
             async for event in stream:
                 samples = numpy.frombuffer(event.frame.data, dtype=numpy.int16).astype(numpy.float32)
-                stamps.extend(code.moves(samples, now_ms()))
+                stamps.extend(tracker.advances(samples, now_ms()))
         finally:
             await stream.aclose()
 
@@ -235,15 +235,15 @@ class Agent:
     def flush(self):
         for (media, identity), stamps in self.stamps.items():
             if stamps:
-                self.say(kind="stamps", media=media, sender=identity, at=stamps)
+                self.emit(kind="stamps", media=media, sender=identity, at=stamps)
                 stamps.clear()
         for identity, (numbers, times) in self.data.items():
             if numbers:
-                self.say(kind="data", sender=identity, n=numbers, at=times)
+                self.emit(kind="data", sender=identity, n=numbers, at=times)
                 numbers.clear()
                 times.clear()
         if self.sent[0] or self.unsent:
-            self.say(kind="sent", n=self.sent[0], at=self.sent[1], failed=self.unsent)
+            self.emit(kind="sent", n=self.sent[0], at=self.sent[1], failed=self.unsent)
             self.sent, self.unsent = ([], []), []
 
 
@@ -262,10 +262,10 @@ async def main():
     )
     agent.event("ready", text=rtc.__version__)
     async for line in reader:
-        order = json.loads(line)
-        if order["do"] == "join":
-            await agent.join(order["url"], order["token"], order["hears"], order["pause"])
-        elif order["do"] == "leave":
+        command = json.loads(line)
+        if command["do"] == "join":
+            await agent.join(command["url"], command["token"], command["hears"], command["pause"])
+        elif command["do"] == "leave":
             await agent.leave()
         else:
             break

@@ -1,4 +1,4 @@
-"""What an application has besides its clients: tokens, calls of the server API, and a receiver of webhooks."""
+"""An application backend for tests: tokens, a server API client and a webhook receiver."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from aiohttp import web
 from livekit import api
 from media import KEY, SECRET, until
 
-# How often each test of a kill repeats it. `make kills` sets 50.
+# Number of kills in each kill test. `make kills` sets 50.
 ROUNDS = int(os.environ.get("KILL_ROUNDS", "1"))
 
 
@@ -34,7 +34,7 @@ async def restart(cluster, number):
 
 
 class Receiver:
-    """Checks signatures with LiveKit's SDK. `answer` may return another response for a request and its event."""
+    """A webhook receiver that verifies signatures. The `answer` callback may override the response."""
 
     def __init__(self):
         self.events, self.posts = {}, 0

@@ -1,4 +1,4 @@
-"""What stands in front of nodes: a TCP load balancer that asks for their health."""
+"""A TCP load balancer with HTTP health checks."""
 
 import asyncio
 import contextlib
@@ -7,7 +7,7 @@ HEALTH = b"GET / HTTP/1.0\r\n\r\n"
 
 
 class Balancer:
-    """Leads a connection to the healthy node with the fewest."""
+    """Forwards each connection to the healthy node with the fewest open connections."""
 
     def __init__(self, ports):
         self.open = dict.fromkeys(ports, 0)
@@ -29,9 +29,9 @@ class Balancer:
             async with asyncio.timeout(1):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(HEALTH)
-                answer = await reader.readline()
+                response = await reader.readline()
                 writer.close()
-                return b" 200" in answer
+                return b" 200" in response
         return False
 
     async def splice(self, reader, writer):

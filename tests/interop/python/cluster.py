@@ -23,7 +23,7 @@ ADMIN_TOKEN = "interop admin token"
 
 
 def binary():
-    """The binary under test: FLOTILLA_BIN, or the one of the development profile."""
+    """Returns the path of the binary under test: FLOTILLA_BIN, or the development build."""
     chosen = os.environ.get("FLOTILLA_BIN")
     if chosen:
         return chosen
@@ -31,7 +31,7 @@ def binary():
     return str(target / "debug" / "flotilla")
 
 
-# Below the ports that the system gives to outgoing connections, which could take one before its node has it.
+# These ports are below the ephemeral range, so no outgoing connection takes one before its node binds it.
 _ports = itertools.cycle(range(12_000, 32_000))
 # The factor keeps processes with neighbouring pids far apart, so two test runs do not choose the same ports.
 for _ in range(os.getpid() * 7_639 % 20_000):
@@ -46,7 +46,7 @@ def free_port(kind=socket.SOCK_STREAM):
 
 
 class Node:
-    """One process and its configuration."""
+    """A node's process and configuration."""
 
     def __init__(self, number, folder):
         self.number = number
@@ -75,7 +75,7 @@ class Node:
             "region": "local",
             "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1"},
             "cluster": {
-                # The machine may be small and busy: silence is no sign of death here.
+                # A long timeout prevents false failure detection on a busy machine.
                 "failure_detection": "2s",
                 "name": "interop",
                 "node_id": self.number,
@@ -104,7 +104,7 @@ class Node:
             )
 
     def kill(self):
-        """SIGKILL: what a crash looks like to everybody else."""
+        """Simulates a crash with SIGKILL."""
         self.killed = True
         self.process.send_signal(signal.SIGKILL)
         self.process.wait()
@@ -122,14 +122,14 @@ class Node:
         if self.process.poll() is not None:
             raise AssertionError(f"node {self.number} ended: {self.log.read_text()[-2000:]}")
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/", timeout=1) as answer:
-                return answer.status == 200
+            with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/", timeout=1) as response:
+                return response.status == 200
         except (urllib.error.URLError, OSError):
             return False
 
 
 class Cluster:
-    """Some nodes of one region; numbers start at 1."""
+    """A single-region cluster. Node numbers start at 1."""
 
     def __init__(self, nodes=3, settings=None):
         self.settings = settings or {}
@@ -162,7 +162,7 @@ class Cluster:
         return done
 
     def start(self):
-        """Bootstraps: one `cluster init`, a `cluster join` for each further node, then they run."""
+        """Bootstraps the cluster, starts all nodes, and waits until they are voters."""
         first = self.node(1)
         for node in self.nodes:
             node.write_config([first.cluster_address] if node is not first else [], self.settings)
@@ -192,7 +192,7 @@ class Cluster:
         assert not failures, failures
 
     def check_logs(self):
-        """No panic and no error line in any node's log; the folder goes away only then."""
+        """Asserts that no node logged a panic or an error, and then deletes the cluster's folder."""
         for node in self.nodes:
             text = node.log.read_text()
             for line in text.splitlines():
@@ -211,14 +211,14 @@ class Cluster:
             except (AssertionError, KeyError) as failure:
                 last = failure
             time.sleep(0.05)
-        raise AssertionError(f"not within {seconds} s: {what} ({last})")
+        raise AssertionError(f"timed out after {seconds} s: {what} ({last})")
 
     def admin(self, *arguments, node=None):
-        """`flotilla admin … --json` against a living node."""
+        """Runs `flotilla admin --json` against a running node, and returns the parsed output."""
         alive = [n for n in self.nodes if n.process and n.process.poll() is None]
-        asked = self.node(node) if node else alive[0]
+        target = self.node(node) if node else alive[0]
         done = self.cli(
-            "admin", "--address", asked.admin_address, "--token", ADMIN_TOKEN, "--json", *arguments
+            "admin", "--address", target.admin_address, "--token", ADMIN_TOKEN, "--json", *arguments
         )
         return json.loads(done.stdout)
 
@@ -226,19 +226,19 @@ class Cluster:
         return self.admin("status", node=node)
 
     def leader(self):
-        """Number of the Raft leader, as a living node knows it."""
+        """Returns the Raft leader's node number, as reported by a running node."""
         return int(self.status()["leader"])
 
     async def get(self, number, path, origin=None):
         headers = {"Origin": origin} if origin else {}
         async with aiohttp.ClientSession(headers=headers) as session:
-            async with session.get(self.url(number) + path) as answer:
-                return answer.status, answer.headers, await answer.text()
+            async with session.get(self.url(number) + path) as response:
+                return response.status, response.headers, await response.text()
 
     async def post(self, number, path, body, jwt):
         headers = {"Authorization": f"Bearer {jwt}"}
         async with aiohttp.ClientSession() as session:
-            async with session.post(self.url(number) + path, json=body, headers=headers) as answer:
-                return answer.status, await answer.json()
+            async with session.post(self.url(number) + path, json=body, headers=headers) as response:
+                return response.status, await response.json()
 
 

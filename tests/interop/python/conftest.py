@@ -24,7 +24,7 @@ def pytest_collection_finish():
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_logfinish():
-    """Python collects garbage only here, between tests. Without that, the Python SDK 1.3.0 could hang."""
+    """Collects garbage after each test."""
     gc.collect()
 
 

@@ -1,7 +1,4 @@
-"""A pytest plugin that ends the run when one test takes too long, and prints each thread's stack.
-
-The SDK's calls have no deadlines. A process that hangs in the SDK cannot run later tests either.
-"""
+"""A pytest plugin that aborts the run when a test exceeds its deadline, and prints each thread's stack."""
 
 import contextlib
 import faulthandler
@@ -23,8 +20,8 @@ def pytest_configure(config):
     config.stash[STDERR] = os.dup(2)
 
 
-def give_up(test, seconds, stderr):
-    os.write(stderr, f"\n{test} FAILED: no end within {seconds:g} s\n".encode())
+def abort_run(test, seconds, stderr):
+    os.write(stderr, f"\n{test} FAILED: timed out after {seconds:g} s\n".encode())
     faulthandler.dump_traceback(stderr)
     # The exit skips the teardown of fixtures, which would stop nodes and browsers.
     for child in psutil.Process().children(recursive=True):
@@ -36,7 +33,7 @@ def give_up(test, seconds, stderr):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     seconds = item.config.getoption("deadline")
-    timer = threading.Timer(seconds or None, give_up, (item.nodeid, seconds, item.config.stash[STDERR]))
+    timer = threading.Timer(seconds or None, abort_run, (item.nodeid, seconds, item.config.stash[STDERR]))
     timer.start()
     try:
         return (yield)

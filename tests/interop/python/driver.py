@@ -10,7 +10,7 @@ from media import token, until
 
 PYTHON = pathlib.Path(__file__).resolve().parent
 JS = PYTHON.parent / "js"
-# What an SDK tells its application when others left, or when it had to join anew.
+# SDK events that indicate a departed participant or a full reconnect.
 DISTURBANCES = {
     "participant_disconnected",
     "track_unpublished",
@@ -21,7 +21,7 @@ DISTURBANCES = {
 
 
 class Agent:
-    """A client in a process of its own. agent.py says what it is told, and what it says."""
+    """An SDK client in a child process. agent.py documents its JSON protocol."""
 
     def __init__(self, identity, program, **environment):
         self.identity = identity
@@ -46,23 +46,23 @@ class Agent:
 
     async def read(self):
         async for line in self.process.stdout:
-            # SDKs print lines of their own, too.
+            # Skip the SDK's own log output.
             if not line.startswith(b'{"kind"'):
                 continue
-            said = json.loads(line)
-            if said["kind"] == "event":
-                self.events.append(said)
-            elif said["kind"] == "stamps":
-                self.last[said["media"], said["sender"]] = said["at"][-1]
-            elif said["kind"] == "data":
-                self.last["data", said["sender"]] = said["at"][-1]
-                self.numbers.setdefault(said["sender"], []).extend(said["n"])
+            report = json.loads(line)
+            if report["kind"] == "event":
+                self.events.append(report)
+            elif report["kind"] == "stamps":
+                self.last[report["media"], report["sender"]] = report["at"][-1]
+            elif report["kind"] == "data":
+                self.last["data", report["sender"]] = report["at"][-1]
+                self.numbers.setdefault(report["sender"], []).extend(report["n"])
 
-    async def order(self, what, **more):
-        asked = time.monotonic() * 1000
+    async def send(self, what, **more):
+        sent_at = time.monotonic() * 1000
         self.process.stdin.write(json.dumps({"do": what, **more}).encode() + b"\n")
         await self.process.stdin.drain()
-        return asked
+        return sent_at
 
     async def event(self, name, since):
         def found():
@@ -73,11 +73,11 @@ class Agent:
         return await until(found, 60, f"{name} of {self.identity}")
 
     async def join(self, url, room):
-        asked = await self.order("join", url=url, token=token(room, self.identity), hears=None, pause=50)
-        return await self.event("joined", asked)
+        sent_at = await self.send("join", url=url, token=token(room, self.identity), hears=None, pause=50)
+        return await self.event("joined", sent_at)
 
     async def end(self):
-        await self.order("quit")
+        await self.send("quit")
         await asyncio.wait_for(self.process.wait(), 30)
         await self.reader
 
@@ -85,23 +85,23 @@ class Agent:
         return all(self.last.get((what, other), 0) > since for what in ("audio", "video", "data"))
 
 
-async def flows(people, what):
-    """Everybody gets sound, pictures and messages of everybody else."""
+async def wait_for_media(participants, what):
+    """Waits until each client receives new audio, video and data from every other client."""
     since = time.monotonic() * 1000 + 500
-    for person in people:
-        for other in (other.identity for other in people if other is not person):
+    for participant in participants:
+        for other in (other.identity for other in participants if other is not participant):
             await until(
-                lambda person=person, other=other: person.has_all(other, since),
+                lambda participant=participant, other=other: participant.has_all(other, since),
                 40,
-                f"{what}: {person.identity} has all of {other}",
+                f"{what}: {participant.identity} receives audio, video and data from {other}",
             )
 
 
-def assert_undisturbed(people, since):
+def assert_undisturbed(participants, since):
     """Asserts no disconnect or republish after `since`, and that all messages arrived once and in order."""
-    for person in people:
-        disturbed = [e for e in person.events if e["at"] >= since and e["name"] in DISTURBANCES]
-        assert not disturbed, (person.identity, disturbed)
-        for sender, numbers in person.numbers.items():
+    for participant in participants:
+        disturbed = [e for e in participant.events if e["at"] >= since and e["name"] in DISTURBANCES]
+        assert not disturbed, (participant.identity, disturbed)
+        for sender, numbers in participant.numbers.items():
             expected = list(range(numbers[0], numbers[0] + len(numbers)))
-            assert numbers == expected, f"messages of {sender} at {person.identity}"
+            assert numbers == expected, f"messages of {sender} at {participant.identity}"

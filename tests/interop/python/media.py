@@ -1,7 +1,7 @@
-"""Pictures and sounds that can be recognised after lossy codecs, and clients that send and check them.
+"""Test media that survives lossy codecs, and a client that publishes and verifies it.
 
-A picture carries a frame counter in coarse black and white blocks, a sound is one pure tone: what arrives
-tells who sent it and what is missing.
+Video frames carry a counter in black and white blocks, which reveals missing frames.
+Audio is a pure tone, which identifies the sender.
 """
 
 import asyncio
@@ -18,24 +18,24 @@ COUNTER_BITS = 16
 
 
 def token(room, identity, **grants):
-    """A join token as any LiveKit server SDK makes it."""
+    """Returns a join token from LiveKit's server SDK."""
     video = api.VideoGrants(room_join=True, room=room, **grants)
     return api.AccessToken(KEY, SECRET).with_identity(identity).with_grants(video).to_jwt()
 
 
 async def until(condition, seconds, what):
-    """Waits for a condition with a deadline; `what` names it when it never comes true."""
+    """Polls `condition` and returns its first truthy value. The timeout error includes `what`."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         value = condition()
         if value:
             return value
         await asyncio.sleep(0.02)
-    raise AssertionError(f"not within {seconds} s: {what}")
+    raise AssertionError(f"timed out after {seconds} s: {what}")
 
 
 def draw_counter(count, width, height):
-    """An I420 frame whose left to right blocks are the bits of `count`, high bit first, on grey."""
+    """Returns a grey I420 frame with one block per bit of `count`, most significant bit on the left."""
     luma = numpy.full((height, width), 128, dtype=numpy.uint8)
     block = width // COUNTER_BITS
     top, bottom = height // 4, height * 3 // 4
@@ -48,7 +48,7 @@ def draw_counter(count, width, height):
 
 
 def read_counter(frame):
-    """The counter of a received frame, at whatever size it arrived; None if it cannot be read."""
+    """Returns the counter in a frame of any resolution, or None if it is unreadable."""
     i420 = frame.convert(rtc.VideoBufferType.I420)
     width, height = i420.width, i420.height
     luma = numpy.frombuffer(i420.data, dtype=numpy.uint8)[: width * height].reshape(height, width)
@@ -63,8 +63,8 @@ def read_counter(frame):
     return count
 
 
-class PatientVideoStream(rtc.VideoStream):
-    """Pictures wait for the test instead of being dropped by the SDK when the machine is busy."""
+class BufferedVideoStream(rtc.VideoStream):
+    """A video stream with a 256-frame queue, so the SDK drops no frames on a busy machine."""
 
     def _create_owned_stream(self):
         client = ffi_client.FfiClient.instance
@@ -82,7 +82,7 @@ class PatientVideoStream(rtc.VideoStream):
 
 
 class Client:
-    """A participant of a room through one node, built on the Python SDK as it is published."""
+    """A Python SDK participant that records the events, media and data it receives."""
 
     def __init__(self, url, room_name, identity, **grants):
         self.url, self.room_name, self.identity = url, room_name, identity
@@ -129,7 +129,7 @@ class Client:
             await self.room.disconnect()
 
     def named(self, name):
-        """All events of one name so far."""
+        """Returns the arguments of every recorded event with this name."""
         return [args for event, args in self.events if event == name]
 
     async def publish_tone(self, hertz):
@@ -151,7 +151,7 @@ class Client:
             position += samples
 
     async def publish_counter(self, width=320, height=180, fps=15, simulcast=False, codec=None, **more):
-        """Publishes numbered pictures as camera; `self.sent` counts them."""
+        """Publishes a camera track of numbered frames. `self.sent` counts them."""
         source = rtc.VideoSource(width, height)
         track = rtc.LocalVideoTrack.create_video_track("counter", source)
         options = rtc.TrackPublishOptions(
@@ -184,35 +184,35 @@ class Client:
             window.append(numpy.frombuffer(event.frame.data, dtype=numpy.int16))
             if sum(map(len, window)) < SAMPLE_RATE // 5:
                 continue
-            sound = numpy.concatenate(window).astype(float)
+            audio = numpy.concatenate(window).astype(float)
             window = []
-            if numpy.sqrt((sound**2).mean()) < 200:
+            if numpy.sqrt((audio**2).mean()) < 200:
                 self.pitches.setdefault(identity, []).append(0.0)
                 continue
-            spectrum = numpy.abs(numpy.fft.rfft(sound * numpy.hanning(len(sound))))
-            pitch = float(spectrum.argmax() * SAMPLE_RATE / len(sound))
+            spectrum = numpy.abs(numpy.fft.rfft(audio * numpy.hanning(len(audio))))
+            pitch = float(spectrum.argmax() * SAMPLE_RATE / len(audio))
             self.pitches.setdefault(identity, []).append(pitch)
 
     async def _watch(self, track, identity):
-        async for event in PatientVideoStream(track):
+        async for event in BufferedVideoStream(track):
             self.sizes[identity] = (event.frame.width, event.frame.height)
             count = read_counter(event.frame)
             if count is not None:
                 self.counters.setdefault(identity, []).append(count)
 
     def hears(self, identity, hertz):
-        """Whether the newest sound of a participant is the tone it sends."""
+        """Returns whether the latest audio from `identity` has this frequency."""
         heard = self.pitches.get(identity, [])
         return bool(heard) and abs(heard[-1] - hertz) < 12
 
     def sees_motion(self, identity, frames=5):
-        """Whether at least so many different pictures of a participant have arrived."""
+        """Returns whether at least `frames` distinct video frames have arrived from `identity`."""
         return len(set(self.counters.get(identity, []))) >= frames
 
 
 @contextlib.asynccontextmanager
 async def together(*clients, **options):
-    """Connects clients at once, and disconnects them whatever happens."""
+    """Connects the clients concurrently, and disconnects them on exit."""
     try:
         await asyncio.gather(*(client.connect(**options) for client in clients))
         yield clients

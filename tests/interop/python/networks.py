@@ -4,7 +4,7 @@
                        └─ node2.test
 
 The nodes talk to each other over IPv6. Each offers the second of its two addresses in each family, so a
-client's NAT lets an answer in only if it comes from the address that was asked.
+client's NAT accepts a response only from the address that the request was sent to.
 The addresses are not private, because libwebrtc ignores candidates with port 443 on private ones.
 """
 
@@ -43,7 +43,7 @@ class Networks:
         self.run(name, "tee", "/proc/sys/net/ipv6/conf/default/accept_dad", text="0")
         self.ip(name, "link set lo up")
 
-    def plug(self, name, net, hosts, has_ipv4=True):
+    def attach(self, name, net, hosts, has_ipv4=True):
         """Adds a namespace with these host numbers in one of the router's two networks."""
         self.add(name)
         peer = f"peer name eth0 netns {self.within(name)[-1]}"
@@ -66,19 +66,19 @@ class Networks:
                 f"address add 198.18.{net}.254/24 dev net{net}",
                 f"address add 2001:db8:{net}::254/64 dev net{net}",
             )
-        # Chromium asks for a TURN server's name with a final dot first.
+        # Chromium first resolves a TURN server's name with a trailing dot.
         hosts = (f"{net}{n} node{n}.test node{n}.test.\n" for n in NODES for net in ("198.18.1.", "2001:db8:1::"))
         (self.folder / "hosts").write_text("127.0.0.1 localhost\n" + "".join(hosts))
         self.run("router", ROOT / "tests/certificate.sh", self.folder, "DNS:node1.test,DNS:node2.test")
         for node in NODES:
-            self.plug(f"node{node}", 1, [10 + node, node])
+            self.attach(f"node{node}", 1, [10 + node, node])
             self.start_node(node)
 
     def start_node(self, node):
         name, config = f"node{node}", self.folder / f"node{node}.yaml"
         settings = {
             "keys": {KEY: SECRET},
-            # The short secret of the tests needs it on such addresses.
+            # Only development mode accepts the short test secret on public addresses.
             "development": True,
             "logging": {"level": "info"},
             "rtc": {
@@ -115,18 +115,18 @@ class Networks:
 
     @contextlib.contextmanager
     def clients(self, rules, has_ipv4):
-        """A namespace behind these rules and a NAT that changes ports. Gives the words that run a command there."""
+        """Creates a client namespace behind `rules` and a port-randomising NAT. Yields its command prefix."""
         self.run("router", "nft", "-f", "-", text=f"""
             flush ruleset
             table inet wall {{
-                chain outward {{ {rules}; }}
-                chain passing {{ type filter hook forward priority 0; iifname net2 jump outward; }}
+                chain outbound {{ {rules}; }}
+                chain passing {{ type filter hook forward priority 0; iifname net2 jump outbound; }}
                 chain leaving {{ type nat hook postrouting priority 100; ip saddr 198.18.2.0/24 masquerade fully-random; }}
             }}
         """)
         number = len(self.namespaces)
         name = f"clients{number}"
-        self.plug(name, 2, [number], has_ipv4)
+        self.attach(name, 2, [number], has_ipv4)
         try:
             yield [*self.within(name), ROOT / "tests/as-client.sh", self.folder]
         finally:

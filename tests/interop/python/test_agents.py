@@ -1,4 +1,4 @@
-"""Agents: a worker of `livekit-agents` through the deaths of nodes and workers, and workers that misbehave."""
+"""Agent dispatch when nodes or workers are killed, and when workers misbehave."""
 
 import asyncio
 import contextlib
@@ -20,12 +20,12 @@ from livekit.protocol import agent
 from media import Client, together, token, until
 
 PORT = free_port()
-# It needs another version of the package `livekit` than the tests.
+# `livekit-agents` has its own environment, because it needs another version of `livekit`.
 PYTHON = pathlib.Path(sys.prefix) / "agents/bin/python"
 
 
 @pytest.fixture(scope="module")
-def site():
+def cluster():
     webhook = {"urls": [f"http://127.0.0.1:{PORT}"], "allow_own_addresses": True}
     with Cluster.running(settings={"webhook": webhook}) as cluster:
         yield cluster
@@ -43,7 +43,7 @@ class Worker:
         )
         reading = asyncio.create_task(self.read())
         try:
-            await until(lambda: self.said("registered"), 90, "the worker registers")
+            await until(lambda: self.events("registered"), 90, "the worker registers")
             yield self
         finally:
             self.kill()
@@ -53,7 +53,7 @@ class Worker:
         async for line in self.process.stdout:
             self.lines.append(json.loads(line))
 
-    def said(self, name, room=None):
+    def events(self, name, room=None):
         return [line for line in self.lines if (line["name"], line.get("room")) == (name, room)]
 
     def kill(self):
@@ -63,7 +63,7 @@ class Worker:
 
 @contextlib.asynccontextmanager
 async def call(url, room, **dispatch):
-    """A participant with a tone. Its token asks for an agent, if one is described."""
+    """Yields a participant that publishes a tone, and an API client. Its token dispatches the agent in `dispatch`."""
     jwt = join_token(room, "anna", roomConfig={"agents": [dispatch] if dispatch else []})
     async with together(Client(url, room, "anna", jwt=jwt)) as (anna,), server_api(url) as server:
         await anna.publish_tone(440)
@@ -72,26 +72,26 @@ async def call(url, room, **dispatch):
 
 
 async def answered(anna, worker):
-    """Waits for fresh sound of the worker's only job in the room, and returns that job's first line."""
-    (job,) = await until(lambda: worker.said("began", anna.room_name), 60, "the job begins")
+    """Waits for new audio from the worker's only job in the room. Returns that job's `began` event."""
+    (job,) = await until(lambda: worker.events("began", anna.room_name), 60, "the job begins")
     anna.pitches.clear()
     await until(lambda: anna.hears(f"agent-{job['job']}", 880), 60, "the agent answers")
     assert list(anna.room.remote_participants) == [f"agent-{job['job']}"]
     return job
 
 
-def tell(what, seconds):
+def print_durations(what, seconds):
     print(f"{len(seconds)} {what} after {statistics.median(seconds):.1f} s, at worst {max(seconds):.1f} s")
 
 
-def test_an_agent_answers_and_keeps_its_job_when_its_node_is_killed(site, room):
+def test_an_agent_answers_and_keeps_its_job_when_its_node_is_killed(cluster, room):
     async def scenario():
-        front, pauses = Balancer([node.port for node in site.nodes]), []
+        front, pauses = Balancer([node.port for node in cluster.nodes]), []
         await front.start()
         async with Receiver().at(PORT) as hooks, Worker().running(front.url, "octave") as worker:
             for name in [f"{room}-{number}" for number in range(ROUNDS)]:
-                holder = int(worker.said("registered")[-1]["node"][-1])
-                async with call(site.url(holder % 3 + 1), name) as (anna, server):
+                holder = int(worker.events("registered")[-1]["node"][-1])
+                async with call(cluster.url(holder % 3 + 1), name) as (anna, server):
                     asked = {"metadata": "hello", "attributes": {"tone": "high"}}
                     request = api.CreateAgentDispatchRequest(room=name, agent_name="octave", **asked)
                     dispatch = await server.agent_dispatch.create_dispatch(request)
@@ -104,63 +104,64 @@ def test_an_agent_answers_and_keeps_its_job_when_its_node_is_killed(site, room):
                         return listed.state.worker_id
 
                     former, killed_at = await connection(), time.monotonic()
-                    site.node(holder).kill()
+                    cluster.node(holder).kill()
                     async with asyncio.timeout(40):
                         while await connection() == former:
                             await asyncio.sleep(0.05)
                     pauses.append(time.monotonic() - killed_at)
-                    await restart(site, holder)
+                    await restart(cluster, holder)
                     assert await answered(anna, worker) == job and not anna.named("participant_disconnected")
                     await server.agent_dispatch.delete_dispatch(dispatch.id, name)
-                    await until(lambda: worker.said("ended", name), 30, "the job ends with its dispatch")
+                    await until(lambda: worker.events("ended", name), 30, "the job ends with its dispatch")
                     assert not await server.agent_dispatch.list_dispatch(name)
                 await hooks.has("room_finished", name)
-                told = [event.event for event in hooks.of(name) if event.job.id == job["job"]]
-                assert told == ["agent_job_pending", "agent_job_started", "agent_job_ended"]
-        tell("kills of the worker's node: the worker has its job again", pauses)
+                names = [event.event for event in hooks.of(name) if event.job.id == job["job"]]
+                assert names == ["agent_job_pending", "agent_job_started", "agent_job_ended"]
+        print_durations("kills of the worker's node: the worker has its job again", pauses)
 
     asyncio.run(scenario())
 
 
-def test_a_job_runs_again_when_its_worker_is_killed(site, room):
+def test_a_job_runs_again_when_its_worker_is_killed(cluster, room):
     async def scenario():
         begun, heard = [], []
         async with contextlib.AsyncExitStack() as stack:
             hooks = await stack.enter_async_context(Receiver().at(PORT))
-            worker = await stack.enter_async_context(Worker().running(site.url(1), "mortal"))
+            worker = await stack.enter_async_context(Worker().running(cluster.url(1), "mortal"))
             for number in range(ROUNDS):
                 name = f"{room}-{number}"
-                async with call(site.url(3), name, agentName="mortal") as (anna, _):
+                async with call(cluster.url(3), name, agentName="mortal") as (anna, _):
                     await answered(anna, worker)
                     killed_at = time.monotonic()
-                    # In turns: with its job's process, as when a machine dies, and alone.
+                    # Even rounds kill the worker and its job process, as a host failure does. Odd rounds kill only
+                    # the worker.
                     (worker.process.kill if number % 2 else worker.kill)()
-                    successor = await stack.enter_async_context(Worker().running(site.url(number % 3 + 1), "mortal"))
+                    successor = await stack.enter_async_context(Worker().running(cluster.url(number % 3 + 1), "mortal"))
                     job = await answered(anna, successor)
                     begun.append(job["at"] - killed_at)
                     heard.append(time.monotonic() - killed_at)
                     worker.kill()
                     worker = successor
                 await hooks.has("room_finished", name)
-                told = [event.event for event in hooks.of(name) if event.participant.identity != "anna"]
+                names = [event.event for event in hooks.of(name) if event.participant.identity != "anna"]
                 attempt = "agent_job_pending agent_job_started participant_joined participant_left agent_job_ended"
-                assert [event for event in told if event in attempt] == 2 * attempt.split()
-        tell("kills of the worker: the job runs again", begun)
-        tell("kills of the worker: the participant hears the agent again", heard)
+                assert [event for event in names if event in attempt] == 2 * attempt.split()
+        print_durations("kills of the worker: the job runs again", begun)
+        print_durations("kills of the worker: the participant hears the agent again", heard)
 
     asyncio.run(scenario())
 
 
 class BareWorker:
-    """The protocol without an SDK."""
+    """An agent worker that uses the WebSocket protocol directly."""
 
     async def register(self, http, url, **request):
         self.line = await http.ws_connect(f"{url}/agent?access_token={signed(video={'agent': True})}")
-        await self.say(register=request)
+        await self.send(register=request)
         await self.expect("register")
         return self
 
-    async def say(self, **message):
+    async def send(self, **message):
         await self.line.send_bytes(agent.WorkerMessage(**message).SerializeToString())
 
     async def expect(self, kind):
@@ -170,36 +171,36 @@ class BareWorker:
 
     async def answer(self, **answer):
         job = (await self.expect("availability")).job
-        await self.say(availability={"job_id": job.id, **answer})
+        await self.send(availability={"job_id": job.id, **answer})
         return job
 
 
-def test_workers_that_decline_fail_or_talk_nonsense(site, room):
+def test_workers_that_decline_fail_or_send_invalid_messages(cluster, room):
     async def scenario():
-        async with aiohttp.ClientSession() as http, server_api(site.url(3)) as server, Receiver().at(PORT):
+        async with aiohttp.ClientSession() as http, server_api(cluster.url(3)) as server, Receiver().at(PORT):
             with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
-                await http.ws_connect(f"{site.url(1)}/agent?access_token={token(room, 'anna')}")
+                await http.ws_connect(f"{cluster.url(1)}/agent?access_token={token(room, 'anna')}")
             # A dispatch waits for its agent's first worker.
             await server.room.create_room(api.CreateRoomRequest(name=room, agents=[{"agent_name": "bare"}]))
-            odd = await BareWorker().register(http, site.url(1), agent_name="bare")
-            await odd.say(update_worker={"load": float("nan")})
-            sound = await BareWorker().register(http, site.url(2), agent_name="bare")
-            first = await odd.answer(available=False)
-            assert (await sound.answer(available=True)).id == first.id
-            jwt = (await sound.expect("assignment")).token
-            await sound.say(update_job={"job_id": first.id, "status": agent.JS_FAILED})
-            await sound.expect("termination")
-            second = await sound.answer(terminate=True)
-            assert (await sound.expect("termination")).job_id == second.id != first.id
-            # The failed attempt can neither be claimed nor enter the room. Its token is no worker's.
-            await odd.say(migrate_job={"job_ids": [first.id]})
-            assert (await odd.expect("termination")).job_id == first.id
+            faulty = await BareWorker().register(http, cluster.url(1), agent_name="bare")
+            await faulty.send(update_worker={"load": float("nan")})
+            healthy = await BareWorker().register(http, cluster.url(2), agent_name="bare")
+            first = await faulty.answer(available=False)
+            assert (await healthy.answer(available=True)).id == first.id
+            jwt = (await healthy.expect("assignment")).token
+            await healthy.send(update_job={"job_id": first.id, "status": agent.JS_FAILED})
+            await healthy.expect("termination")
+            second = await healthy.answer(terminate=True)
+            assert (await healthy.expect("termination")).job_id == second.id != first.id
+            # A failed job cannot be migrated, and its token is refused on both /rtc and /agent.
+            await faulty.send(migrate_job={"job_ids": [first.id]})
+            assert (await faulty.expect("termination")).job_id == first.id
             for path in ("rtc", "agent"):
                 with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
-                    await http.ws_connect(f"{site.url(1)}/{path}?access_token={jwt}")
-            await odd.line.send_str("nonsense")
-            assert "protobuf" in (await odd.line.receive()).extra
-            await sound.say(ping={"timestamp": 7})
-            assert (await sound.expect("pong")).last_timestamp == 7
+                    await http.ws_connect(f"{cluster.url(1)}/{path}?access_token={jwt}")
+            await faulty.line.send_str("nonsense")
+            assert "protobuf" in (await faulty.line.receive()).extra
+            await healthy.send(ping={"timestamp": 7})
+            assert (await healthy.expect("pong")).last_timestamp == 7
 
     asyncio.run(scenario())

@@ -1,4 +1,4 @@
-"""RoomService through LiveKit's own server SDK, asked of a node that does not serve the participants."""
+"""RoomService calls from LiveKit's Python server SDK to any node of the cluster."""
 
 import asyncio
 
@@ -70,19 +70,19 @@ def test_participants_are_listed_changed_muted_and_removed(cluster, room):
                 api.MuteRoomTrackRequest(room=room, identity="one", track_sid=publication.sid, muted=True)
             )
             assert muted.track.muted
-            await until(lambda: two.named("track_muted"), 5, "two is told of the mute")
+            await until(lambda: two.named("track_muted"), 5, "two is notified of the mute")
 
             await client.room.send_data(
                 api.SendDataRequest(room=room, data=b"ahoy", kind=0, topic="bridge")
             )
-            for who in (one, two):
-                await until(lambda: [p.data for p in who.data] == [b"ahoy"], 5, "data of the server")
-                assert who.data[0].topic == "bridge" and who.data[0].participant is None
+            for receiver in (one, two):
+                await until(lambda: [p.data for p in receiver.data] == [b"ahoy"], 5, "data of the server")
+                assert receiver.data[0].topic == "bridge" and receiver.data[0].participant is None
 
             await client.room.remove_participant(
                 api.RoomParticipantIdentity(room=room, identity="one")
             )
-            await until(lambda: one.named("disconnected"), 10, "one is sent away")
+            await until(lambda: one.named("disconnected"), 10, "one is disconnected")
             ((reason,),) = one.named("disconnected")
             assert reason == rtc.DisconnectReason.PARTICIPANT_REMOVED
             await until(lambda: "one" not in two.room.remote_participants, 5, "two sees one leave")
@@ -90,7 +90,7 @@ def test_participants_are_listed_changed_muted_and_removed(cluster, room):
     with_api(cluster, 3, scenario)
 
 
-def test_permission_withdrawn_unpublishes(cluster, room):
+def test_revoking_can_publish_unpublishes_tracks(cluster, room):
     async def scenario(client):
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
@@ -105,7 +105,7 @@ def test_permission_withdrawn_unpublishes(cluster, room):
                 )
             )
             await until(lambda: two.named("track_unpublished"), 10, "the track is gone")
-            await until(lambda: not one.room.local_participant.permissions.can_publish, 5, "one is told")
+            await until(lambda: not one.room.local_participant.permissions.can_publish, 5, "one is notified")
 
     with_api(cluster, 2, scenario)
 
@@ -129,15 +129,15 @@ def test_subscriptions_can_be_changed_by_the_server(cluster, room):
     with_api(cluster, 3, scenario)
 
 
-def test_deleting_a_room_sends_everybody_away(cluster, room):
+def test_deleting_a_room_disconnects_all_participants(cluster, room):
     async def scenario(client):
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
         async with together(one, two):
             await client.room.delete_room(api.DeleteRoomRequest(room=room))
-            for who in (one, two):
-                await until(lambda: who.named("disconnected"), 10, "sent away")
-                ((reason,),) = who.named("disconnected")
+            for receiver in (one, two):
+                await until(lambda: receiver.named("disconnected"), 10, "disconnected")
+                ((reason,),) = receiver.named("disconnected")
                 assert reason == rtc.DisconnectReason.ROOM_DELETED
 
     with_api(cluster, 3, scenario)
@@ -156,13 +156,13 @@ def test_calls_without_the_grant_are_refused(cluster, room):
         listed = await client.room.list_rooms(api.ListRoomsRequest(names=[room]))
         assert len(listed.rooms) == 1
         with pytest.raises(api.TwirpError) as failure:
-            await client.room.get_participant(api.RoomParticipantIdentity(room=room, identity="nobody"))
+            await client.room.get_participant(api.RoomParticipantIdentity(room=room, identity="absent"))
         assert failure.value.code == "not_found"
 
     with_api(cluster, 1, scenario)
 
 
-def test_a_full_room_takes_nobody_more(cluster, room):
+def test_a_full_room_refuses_joins(cluster, room):
     async def scenario(client):
         await client.room.create_room(api.CreateRoomRequest(name=room, max_participants=1))
         one = Client(cluster.url(1), room, "one")

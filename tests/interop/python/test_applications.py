@@ -1,4 +1,4 @@
-"""Data tracks, frame metadata, encryption, and the server's calls that move, forward and call a participant."""
+"""Data tracks, frame metadata, encryption, MoveParticipant, ForwardParticipant, PerformRpc and LiveKit's flags."""
 
 import asyncio
 import collections
@@ -15,29 +15,29 @@ from media import Client, draw_counter, together, token, until
 
 
 @pytest.fixture(scope="module")
-def site():
+def module_cluster():
     with Cluster.running(settings={"rtc": {"udp_port": 0, "node_ip": "127.0.0.1", "shards": 2}}) as cluster:
         yield cluster
 
 
-async def plays(listener, identity):
+async def wait_for_playback(listener, identity):
     listener.pitches.clear()
     listener.counters.clear()
     what = f"{listener.identity} hears and sees {identity}"
     await until(lambda: listener.hears(identity, 440) and listener.sees_motion(identity), 30, what)
 
 
-async def front_of(site):
-    """A URL that leads to node 1 first."""
-    front = Balancer([node.port for node in site.nodes])
+async def balancer_url(module_cluster):
+    """Starts a load balancer that prefers node 1, and returns its URL."""
+    front = Balancer([node.port for node in module_cluster.nodes])
     await front.start()
     return front.url
 
 
 @pytest.mark.parametrize("single", [False, True])
-def test_data_tracks_survive_the_loss_of_a_node(site, room, single):
+def test_data_tracks_survive_the_loss_of_a_node(module_cluster, room, single):
     async def scenario():
-        anna, ben = Client(await front_of(site), room, "anna"), Client(site.url(2), room, "ben")
+        anna, ben = Client(await balancer_url(module_cluster), room, "anna"), Client(module_cluster.url(2), room, "ben")
         frames, ended = collections.defaultdict(set), []
 
         async def push(track, payload):
@@ -63,8 +63,8 @@ def test_data_tracks_survive_the_loss_of_a_node(site, room, single):
             with pytest.raises(Exception, match="(?i)name"):
                 await anna.room.local_participant.publish_data_track(name="a")
             await flowing("abc")
-            site.node(1).kill()
-            await restart(site, 1)
+            module_cluster.node(1).kill()
+            await restart(module_cluster, 1)
             await until(lambda: anna.named("reconnected"), 30, "anna has resumed")
             await flowing("abc")
             await track.unpublish()
@@ -91,7 +91,7 @@ def test_encrypted_media_and_data_with_frame_metadata(cluster, room):
 
         anna.tasks.append(asyncio.create_task(paint()))
         await anna.publish_tone(440)
-        await plays(ben, "anna")
+        await wait_for_playback(ben, "anna")
         # Only the first stream of a track gets the metadata, and each `Client` has opened one.
         bare, subscribed = rtc.Room(), {}
         bare.on("track_subscribed", lambda _, publication, __: subscribed.update({publication.sid: publication}))
@@ -109,7 +109,7 @@ def test_encrypted_media_and_data_with_frame_metadata(cluster, room):
     asyncio.run(scenario())
 
 
-def test_the_server_calls_a_participants_method(cluster, room):
+def test_perform_rpc_reaches_a_participant_from_any_node(cluster, room):
     async def scenario():
         async def perform(node, method, **more):
             body = {"room": room, "destination_identity": "anna", "method": method, "payload": "abc", **more}
@@ -130,18 +130,18 @@ def test_the_server_calls_a_participants_method(cluster, room):
     asyncio.run(scenario())
 
 
-def test_a_participant_is_moved_with_its_tracks(site):
+def test_a_participant_is_moved_with_its_tracks(module_cluster):
     async def scenario():
-        anna, ben = Client(site.url(1), "lobby-a", "anna"), Client(site.url(2), "lobby-a", "ben")
-        async with together(anna, ben, carl := Client(site.url(3), "lobby-b", "carl")), server_api(site.url(2)) as server:
+        anna, ben = Client(module_cluster.url(1), "lobby-a", "anna"), Client(module_cluster.url(2), "lobby-a", "ben")
+        async with together(anna, ben, carl := Client(module_cluster.url(3), "lobby-b", "carl")), server_api(module_cluster.url(2)) as server:
             await asyncio.gather(anna.publish_tone(440), anna.publish_counter(), carl.publish_tone(660))
-            await plays(ben, "anna")
+            await wait_for_playback(ben, "anna")
             move = {"room": "lobby-a", "identity": "anna", "destination_room": "lobby-b"}
             without_grant = signed(video={"roomAdmin": True, "room": "lobby-a"})
-            assert (await site.post(2, "/twirp/livekit.RoomService/MoveParticipant", move, without_grant))[0] == 401
+            assert (await module_cluster.post(2, "/twirp/livekit.RoomService/MoveParticipant", move, without_grant))[0] == 401
             await server.room.move_participant(api.MoveParticipantRequest(**move))
             await server.room.get_participant(api.RoomParticipantIdentity(room="lobby-b", identity="anna"))
-            await plays(carl, "anna")
+            await wait_for_playback(carl, "anna")
             await until(lambda: anna.hears("carl", 660) and not ben.room.remote_participants, 20, "anna has moved")
             assert (anna.room.name, list(anna.room.remote_participants)) == ("lobby-b", ["carl"])
             assert not anna.named("disconnected")
@@ -149,24 +149,24 @@ def test_a_participant_is_moved_with_its_tracks(site):
     asyncio.run(scenario())
 
 
-def test_a_participant_is_forwarded_to_rooms_of_any_shard_and_node(site):
+def test_a_participant_is_forwarded_to_rooms_of_any_shard_and_node(module_cluster):
     async def scenario():
         # Room "c" is on the shard of room "a", and room "b" on the other.
-        anna, near = Client(await front_of(site), "a", "anna"), Client(await front_of(site), "b", "near")
-        far, beside = Client(site.url(2), "b", "far"), Client(site.url(2), "c", "beside")
-        async with together(anna, near, far, beside), server_api(site.url(3)) as server:
+        anna, near = Client(await balancer_url(module_cluster), "a", "anna"), Client(await balancer_url(module_cluster), "b", "near")
+        far, beside = Client(module_cluster.url(2), "b", "far"), Client(module_cluster.url(2), "c", "beside")
+        async with together(anna, near, far, beside), server_api(module_cluster.url(3)) as server:
             await anna.publish_tone(440)
             for room in "bc":
                 request = api.ForwardParticipantRequest(room="a", identity="anna", destination_room=room)
                 await server.room.forward_participant(request)
             await anna.publish_counter()
-            await asyncio.gather(*(plays(one, "anna") for one in (near, far, beside)))
-            site.node(1).kill()
-            await restart(site, 1)
-            await asyncio.gather(*(plays(one, "anna") for one in (near, far, beside)))
+            await asyncio.gather(*(wait_for_playback(one, "anna") for one in (near, far, beside)))
+            module_cluster.node(1).kill()
+            await restart(module_cluster, 1)
+            await asyncio.gather(*(wait_for_playback(one, "anna") for one in (near, far, beside)))
             await server.room.remove_participant(api.RoomParticipantIdentity(room="c", identity="anna"))
             await until(lambda: not beside.room.remote_participants, 20, "one forward has ended")
-            await plays(far, "anna")
+            await wait_for_playback(far, "anna")
             assert far.named("active_speakers_changed") and not anna.room.remote_participants
             await anna.close()
             await until(lambda: "anna" not in far.room.remote_participants, 20, "the copy leaves with its original")
@@ -188,7 +188,7 @@ def started_like_livekit(cluster, flags):
         node.stop()
 
 
-def test_livekits_file_and_command_line():
+def test_livekit_config_file_and_flags_start_a_node():
     cluster = Cluster(nodes=1)
     node = cluster.node(1)
     node.config.write_text("keys: {devkey: secret}\nrtc: {use_external_ip: true, port_range_start: 50000}\n")
@@ -196,7 +196,7 @@ def test_livekits_file_and_command_line():
     flags = ["--config", str(node.config), "--audio.active_level", "30"]
     assert "cluster init" in cluster.cli(*flags, "--redis-host", "redis:6379", check=False).stderr
     assert "rtc.udp_port" in cluster.cli(*flags, "--rtc.udp_prot=1", check=False).stderr
-    # The second start finds the data of the first.
+    # The second start reuses the data folder of the first.
     for _ in range(2):
         with started_like_livekit(cluster, flags):
             (warning,) = [text for text in node.log.read_text().splitlines() if "no effect" in text]
@@ -204,7 +204,7 @@ def test_livekits_file_and_command_line():
     cluster.check_logs()
 
 
-def test_livekits_other_flags(tmp_path):
+def test_livekit_key_region_and_turn_flags_are_accepted(tmp_path):
     cluster, keys = Cluster(nodes=1), tmp_path / "keys.yaml"
     subprocess.run([ROOT / "tests/certificate.sh", tmp_path, "DNS:localhost"], check=True, capture_output=True)
     keys.touch(0o600)

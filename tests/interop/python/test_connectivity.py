@@ -6,7 +6,7 @@ import sys
 import time
 
 import pytest
-from driver import JS, PYTHON, Agent, flows
+from driver import JS, PYTHON, Agent, wait_for_media
 from media import token, until
 from networks import Networks
 from test_go import program  # noqa: F401
@@ -17,9 +17,9 @@ PATHS = ["udp", "tcp", "turn-udp", "turn-tcp", "turn-tls"]
 # STUN's magic cookie is at byte 4 of plain TURN, and at byte 6 of ICE over TCP.
 PLAIN_TURN, ICE_TCP = (f"tcp dport 443 @ih,{bit},32 0x2112a442" for bit in (32, 48))
 # libwebrtc makes its TCP candidates 50 ms after it asks for relays, and makes none if a relay connects first.
-# So TURN and TLS lose their first segment, which the kernel repeats after 200 ms.
+# So TURN and TLS lose their first segment, which the kernel retransmits after 200 ms.
 LATE_RELAYS = f"{ICE_TCP} ct mark set 1; tcp dport 443 tcp flags psh ct mark 0 ct mark set 1 drop"
-# The firewall's rules, and the path that they leave as the best.
+# Maps each network to its firewall rules and to the best path that they allow.
 NETWORKS = {
     "nat": ("meta nfproto ipv6 meta l4proto udp drop", "udp"),
     "ipv6-only": ("accept", "udp"),
@@ -56,23 +56,23 @@ def test_a_call_connects(networks, program, network):  # noqa: F811
         print(f"{network}: {sdk} joined and published after {took:.0f} ms on {kinds()}")
 
     async def agents(inside):
-        people = [
+        participants = [
             Agent("python", [*inside, sys.executable, PYTHON / "agent.py"]),
             Agent("node", [*inside, "node", JS / "agent_node.mjs"]),
             Agent("chromium", [*inside, "node", JS / "agent_chromium.mjs"]),
         ]
         if network == "tls-443":
-            # No test can have a certificate that the other two accept: findings/python-sdk-turn-tls-roots.sh.
-            people = [people[2], Agent("second chromium", people[2].program)]
-        await asyncio.gather(*(person.start() for person in people))
+            # The Python and Node SDKs refuse a private CA for TURN: findings/python-sdk-turn-tls-roots.sh.
+            participants = [participants[2], Agent("second chromium", participants[2].program)]
+        await asyncio.gather(*(participant.start() for participant in participants))
         took = {}
-        for person, url in zip(people, urls * 2):
+        for participant, url in zip(participants, urls * 2):
             begun = time.monotonic() * 1000
-            took[person.identity] = (await person.join(url, network))["at"] - begun
-        await flows(people, network)
+            took[participant.identity] = (await participant.join(url, network))["at"] - begun
+        await wait_for_media(participants, network)
         for sdk, milliseconds in took.items():
             await check(sdk, network, sdk, milliseconds)
-        await asyncio.gather(*(person.end() for person in people))
+        await asyncio.gather(*(participant.end() for participant in participants))
 
     async def pair(agent):
         await agent.start()

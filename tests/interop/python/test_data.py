@@ -30,7 +30,7 @@ def test_ten_thousand_reliable_messages_in_order_once_each(cluster, room):
     asyncio.run(scenario())
 
 
-def test_data_for_one_reaches_only_that_one(cluster, room):
+def test_addressed_data_reaches_only_its_destination(cluster, room):
     async def scenario():
         names = ["one", "two", "three"]
         clients = [Client(cluster.url(n + 1), room, name) for n, name in enumerate(names)]

@@ -1,4 +1,4 @@
-"""LiveKit's Go SDK: the tests of the neighbouring folder run as one program, built once for all."""
+"""Compiles the Go SDK tests in ../go into one binary, and runs them."""
 
 import json
 import os
@@ -14,7 +14,7 @@ MODES = ["two connections", "one connection"]
 
 @pytest.fixture(scope="session")
 def program():
-    """The program, in the build folder. Go builds again only what has changed; the SDK takes a minute once."""
+    """Compiles the Go test binary into the target folder. The first build takes about a minute."""
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "interop-go"
     # These settings shorten the first build: no inlining, no debug data, fewer garbage collections.
     environment = dict(os.environ, CGO_ENABLED="0", GOGC="400")
@@ -40,15 +40,15 @@ def run(program, cluster, names, seconds):
 
 
 def test_calls_and_data(program, cluster):
-    run(program, cluster, "^(TestCall|TestData|TestLostSignal)$", 180)
+    run(program, cluster, "^(TestCall|TestData|TestResumeAfterSignalLoss)$", 180)
 
 
 def test_codecs_and_muted_tracks(program, cluster):
     run(program, cluster, "^(TestCodecOfEachTrack|TestMutedTrack)$", 180)
 
 
-def test_changes_faster_than_negotiations(program, cluster):
-    run(program, cluster, "^(TestLeaveAndReturn|TestLastWish)$", 240)
+def test_rapid_rejoins_and_subscription_changes_converge(program, cluster):
+    run(program, cluster, "^(TestLeaveAndReturn|TestLastSubscriptionChangeWins)$", 240)
 
 
 def test_resumes_when_its_node_dies(program, own_cluster):

@@ -1,4 +1,4 @@
-"""The guards that keep one test from holding up the whole run."""
+"""Tests of the harness: the per-test deadline and the garbage collection schedule."""
 
 import gc
 import pathlib
@@ -27,12 +27,12 @@ def has_ended(pid):
         return True
 
 
-def test_a_test_without_an_end_is_named_and_its_processes_are_stopped(tmp_path):
+def test_deadline_reports_the_test_and_kills_its_children(tmp_path):
     (tmp_path / "test_endless.py").write_text(ENDLESS)
     command = [sys.executable, "-m", "pytest", "-p", "deadline", "-p", "no:cacheprovider", "--deadline=2", tmp_path]
     done = subprocess.run(command, cwd=pathlib.Path(__file__).parent, capture_output=True, text=True, check=False)
     assert done.returncode == pytest.ExitCode.TESTS_FAILED
-    assert "test_endless FAILED: no end within 2 s" in done.stderr
+    assert "test_endless FAILED: timed out after 2 s" in done.stderr
     assert "line 7 in test_endless" in done.stderr
     Cluster.wait(lambda: has_ended(int((tmp_path / "child").read_text())), 10, "the test's process has ended")
 

@@ -1,4 +1,4 @@
-"""LiveKit's JavaScript SDKs: each file of the neighbouring folder runs under node's own test runner."""
+"""Runs the JavaScript SDK tests in ../js with Node's test runner."""
 
 import json
 import os
@@ -75,7 +75,7 @@ def run_demo(tmp_path, name, *arguments):
             FLOTILLA_DEMO_URL=url,
             FLOTILLA_ARTEFACTS=str(ROOT / "artifacts"),
             FLOTILLA_PYTHON=sys.executable,
-            FLOTILLA_GUEST=str(pathlib.Path(__file__).resolve().parent / "guest.py"),
+            FLOTILLA_DEMO_CLIENT=str(pathlib.Path(__file__).resolve().parent / "demo_client.py"),
         )
     finally:
         demo.send_signal(signal.SIGINT)

@@ -1,4 +1,4 @@
-"""Keys of LiveKit's configuration: a node gets values that are not the defaults, and clients see their effect."""
+"""Sets LiveKit's configuration keys to non-default values, and checks their effect on clients."""
 
 import asyncio
 import base64
@@ -41,63 +41,63 @@ SETTINGS = {
 
 
 @pytest.fixture(scope="module")
-def site():
+def cluster():
     with Cluster.running(nodes=1, settings=SETTINGS) as cluster:
         yield cluster
 
 
-async def response(line, *kinds):
+async def response(socket, *kinds):
     """The next signal response of one of these kinds."""
     while True:
-        message = rtc.SignalResponse.FromString(await line.receive_bytes(timeout=20))
+        message = rtc.SignalResponse.FromString(await socket.receive_bytes(timeout=20))
         if message.WhichOneof("message") in kinds:
             return message
 
 
-def test_keys_limit_sizes(site, room):
+def test_config_size_limits_are_enforced(cluster, room):
     async def scenario():
         async def status(method, **body):
             jwt = signed(video={"roomCreate": True, "roomAdmin": True, "room": room})
-            return (await site.post(1, f"/twirp/livekit.RoomService/{method}", body, jwt))[0]
+            return (await cluster.post(1, f"/twirp/livekit.RoomService/{method}", body, jwt))[0]
 
         async def update(**change):
             return await status("UpdateParticipant", room=room, identity="anna", **change)
 
         async def validate(identity):
-            return (await http.get(f"{site.url(1)}/rtc/validate?access_token={token(room, identity)}")).status
+            return (await http.get(f"{cluster.url(1)}/rtc/validate?access_token={token(room, identity)}")).status
 
         async def is_stored(key, size):
             blob = {"key": {"generic": key}, "contents": bytes(size)}
-            await line.send_bytes(rtc.SignalRequest(store_data_blob_request={"blob": blob}).SerializeToString())
-            return not (await response(line, "store_data_blob_response", "request_response")).HasField("request_response")
+            await socket.send_bytes(rtc.SignalRequest(store_data_blob_request={"blob": blob}).SerializeToString())
+            return not (await response(socket, "store_data_blob_response", "request_response")).HasField("request_response")
 
         async def register(name):
-            worker = await http.ws_connect(f"{site.url(1)}/agent?access_token={signed(video={'agent': True})}")
+            worker = await http.ws_connect(f"{cluster.url(1)}/agent?access_token={signed(video={'agent': True})}")
             await worker.send_bytes(agent.WorkerMessage(register={"agent_name": name}).SerializeToString())
             return (await worker.receive(timeout=20)).type
 
         async with aiohttp.ClientSession() as http:
-            line = await http.ws_connect(f"{site.url(1)}/rtc?access_token={token(room, 'anna')}")
-            await response(line, "join")
+            socket = await http.ws_connect(f"{cluster.url(1)}/rtc?access_token={token(room, 'anna')}")
+            await response(socket, "join")
             assert [await update(metadata="m" * size) for size in (10, 11)] == [200, 400]
             assert [await update(attributes={"a": "v" * size}) for size in (19, 20)] == [200, 400]
             assert [await update(name="n" * size) for size in (6, 7)] == [200, 400]
             assert [await status("CreateRoom", name="r" * size) for size in (60, 61)] == [200, 400]
             assert [await validate("i" * size) for size in (8, 9)] == [200, 400]
             assert [await status("CreateRoom", name="r", unknown="u" * size) for size in (900, 1000)] == [200, 400]
-            # A key counts as encoded, with two more bytes.
+            # The limit applies to the protobuf-encoded key, which is two bytes longer.
             assert [await is_stored(*blob) for blob in (("ab", 1), ("abc", 1), ("b", 30))] == [True, False, False]
             assert await register("a" * 150) == aiohttp.WSMsgType.BINARY != await register("a" * 250)
 
     asyncio.run(scenario())
 
 
-def test_keys_shape_rooms_and_webhooks(site, room):
+def test_config_sets_room_defaults_and_webhook_filters(cluster, room):
     async def scenario():
-        async with Receiver().at(HOOKS) as hooks, server_api(site.url(1)) as server:
+        async with Receiver().at(HOOKS) as hooks, server_api(cluster.url(1)) as server:
             made = await server.room.create_room(api.CreateRoomRequest(name=room, metadata="whole"))
             assert (made.empty_timeout, made.departure_timeout, made.max_participants) == (77, 1, 2)
-            async with together(Client(site.url(1), room, "anna")) as (anna,):
+            async with together(Client(cluster.url(1), room, "anna")) as (anna,):
                 await anna.publish_tone(440)
                 await hooks.has("track_published", room)
             await hooks.has("room_finished", room)
@@ -107,7 +107,7 @@ def test_keys_shape_rooms_and_webhooks(site, room):
     asyncio.run(scenario())
 
 
-def test_keys_guard_metrics_and_shape_logs(site):
+def test_config_enables_metrics_auth_and_json_logs(cluster):
     async def scenario():
         async with aiohttp.ClientSession() as http:
             for password, status in (("of metrics", 200), ("another", 401)):
@@ -116,14 +116,14 @@ def test_keys_guard_metrics_and_shape_logs(site):
                 assert answer.status == status
 
     asyncio.run(scenario())
-    assert "INFO" in {json.loads(line)["level"] for line in site.node(1).log.read_text().splitlines()}
+    assert "INFO" in {json.loads(line)["level"] for line in cluster.node(1).log.read_text().splitlines()}
 
 
-def test_keys_name_an_outside_turn_server(site, room):
+def test_config_advertises_an_external_turn_server(cluster, room):
     async def scenario():
         async with aiohttp.ClientSession() as http:
-            line = await http.ws_connect(f"{site.url(1)}/rtc?access_token={token(room, 'anna')}")
-            (server,) = (await response(line, "join")).join.ice_servers
+            socket = await http.ws_connect(f"{cluster.url(1)}/rtc?access_token={token(room, 'anna')}")
+            (server,) = (await response(socket, "join")).join.ice_servers
             assert (server.urls, server.username, server.credential) == (["turn:127.0.0.1:3478?transport=udp"], "guest", "word")
 
     asyncio.run(scenario())

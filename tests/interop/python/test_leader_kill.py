@@ -1,4 +1,4 @@
-"""SIGKILL of the Raft leader while people join, publish and change metadata."""
+"""SIGKILL of the Raft leader while participants join, publish and change metadata."""
 
 import asyncio
 import itertools
@@ -9,7 +9,7 @@ from media import KEY, SECRET, Client, until
 
 
 class Prober:
-    """Two clients on two nodes that stay; one sends a steady stream, the other notes each gap."""
+    """Sends a lossy data packet every 5 ms, so that the test can measure delivery gaps."""
 
     def __init__(self, sender, receiver):
         self.sender, self.receiver = sender, receiver
@@ -24,7 +24,7 @@ class Prober:
             await asyncio.sleep(0.005)
 
 
-def test_nothing_acknowledged_is_lost_when_the_leader_dies(own_cluster, room):
+def test_acknowledged_writes_survive_a_leader_kill(own_cluster, room):
     cluster = own_cluster
 
     async def scenario():
@@ -35,7 +35,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_dies(own_cluster, room):
         arrivals = []
         receiver.room.on("data_received", lambda _packet: arrivals.append(time.monotonic()))
         await sender.publish_tone(440)
-        await until(lambda: receiver.hears("sender", 440), 15, "sound flows between the others")
+        await until(lambda: receiver.hears("sender", 440), 15, "audio flows between the followers")
         prober = asyncio.create_task(Prober(sender, receiver).run())
         joined, written = {}, {}
         failures = []
@@ -79,7 +79,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_dies(own_cluster, room):
             late = [at for at in list(joined.values()) if at > killed_at + 0.05]
             return min(late, default=None)
 
-        first_join = await until(again, 10, "joins go on")
+        first_join = await until(again, 10, "joins resume")
         await asyncio.sleep(3)
         stop.set()
         await asyncio.gather(*tasks)
@@ -87,7 +87,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_dies(own_cluster, room):
 
         gaps = [b - a for a, b in zip(arrivals, arrivals[1:]) if b > killed_at - 0.5]
         print(
-            f"joins went on after {first_join - killed_at:.2f} s, longest gap of data between the others "
+            f"joins resumed after {first_join - killed_at:.2f} s, longest gap of data between the others "
             f"{max(gaps) * 1000:.0f} ms, {len(joined)} joins, {len(written)} writes, {len(failures)} failed"
         )
         async with api.LiveKitAPI(cluster.url(others[0]), KEY, SECRET) as client:
@@ -98,7 +98,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_dies(own_cluster, room):
             rooms = await client.room.list_rooms(api.ListRoomsRequest())
             lost = set(written) - {found.name for found in rooms.rooms if found.metadata == found.name}
             assert not lost, f"acknowledged writes lost: {sorted(lost)[:5]} of {len(lost)}"
-        assert first_join - killed_at < 2.0, "joins go on within 2 s"
+        assert first_join - killed_at < 2.0, "joins resume within 2 s"
         await asyncio.gather(*(client.close() for client in clients + [sender, receiver]))
         cluster.node(leader).start()
         cluster.wait(cluster.node(leader).healthy, 20, "the killed node is back")

@@ -1,4 +1,4 @@
-"""Sound and pictures between nodes, with the Python SDK."""
+"""Audio and video between nodes, with the Python SDK."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from media import Client, together, until
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
-def test_two_nodes_hear_each_other(cluster, room):
+def test_audio_flows_both_ways_between_two_nodes(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
@@ -23,7 +23,7 @@ def test_two_nodes_hear_each_other(cluster, room):
 
 
 @pytest.mark.parametrize("single", [True, False], ids=["v1", "v0"])
-def test_three_nodes_see_and_hear_everybody(cluster, room, single):
+def test_audio_and_video_flow_between_three_nodes(cluster, room, single):
     async def scenario():
         tones = {"one": 440, "two": 660, "three": 990}
         clients = [Client(cluster.url(n + 1), room, name) for n, name in enumerate(tones)]
@@ -36,8 +36,8 @@ def test_three_nodes_see_and_hear_everybody(cluster, room, single):
                     if name == client.identity:
                         continue
                     label = f"{client.identity} and {name}"
-                    await until(lambda: client.hears(name, hertz), 20, f"sound between {label}")
-                    await until(lambda: client.sees_motion(name), 20, f"pictures between {label}")
+                    await until(lambda: client.hears(name, hertz), 20, f"audio between {label}")
+                    await until(lambda: client.sees_motion(name), 20, f"frames between {label}")
 
     asyncio.run(scenario())
 
@@ -79,25 +79,25 @@ def test_h264_crosses_nodes(cluster, room):
         two = Client(cluster.url(2), room, "two")
         async with together(one, two):
             publication = await one.publish_counter(codec=rtc.VideoCodec.H264)
-            await until(lambda: two.sees_motion("one"), 20, "two sees one's H.264 pictures")
+            await until(lambda: two.sees_motion("one"), 20, "two sees one's H.264 frames")
             seen = two.room.remote_participants["one"].track_publications[publication.sid]
             assert seen.mime_type.lower() == "video/h264"
 
     asyncio.run(scenario())
 
 
-def test_layer_change_changes_the_picture(cluster, room):
+def test_layer_change_changes_the_resolution(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
         async with together(one, two):
             await one.publish_counter(960, 540, simulcast=True)
-            await until(lambda: two.sizes.get("one") == (960, 540), 20, "the full picture arrives")
+            await until(lambda: two.sizes.get("one") == (960, 540), 20, "the high layer arrives")
             (publication,) = two.room.remote_participants["one"].track_publications.values()
             publication.set_video_quality(rtc.VideoQuality.VIDEO_QUALITY_LOW)
-            await until(lambda: two.sizes["one"][0] <= 320, 15, "the small picture arrives")
+            await until(lambda: two.sizes["one"][0] <= 320, 15, "the low layer arrives")
             publication.set_video_quality(rtc.VideoQuality.VIDEO_QUALITY_HIGH)
-            await until(lambda: two.sizes["one"] == (960, 540), 20, "the full picture is back")
+            await until(lambda: two.sizes["one"] == (960, 540), 20, "the high layer is back")
 
     asyncio.run(scenario())
 
@@ -116,13 +116,13 @@ def test_selective_subscription(cluster, room):
             assert not others[publication.sid].subscribed
             others[publication.sid].set_subscribed(True)
             await until(lambda: two.hears("one", 440), 10, "two hears one once it asks for it")
-            assert cluster.admin("routes", room)["routes"], "the track's route stands in the log"
+            assert cluster.admin("routes", room)["routes"], "the track's route is in the log"
             others[publication.sid].set_subscribed(False)
 
             def no_route():
                 return not cluster.admin("routes", room)["routes"]
 
-            await until(no_route, 10, "the relay that nobody needs is gone")
+            await until(no_route, 10, "the unused relay is removed")
         finally:
             await asyncio.gather(one.close(), two.close())
 
@@ -137,12 +137,12 @@ def test_mute_reaches_the_other_node(cluster, room):
             publication = await one.publish_tone(440)
             await until(lambda: two.hears("one", 440), 15, "two hears one")
             publication.track.mute()
-            await until(lambda: two.named("track_muted"), 5, "two is told of the mute")
+            await until(lambda: two.named("track_muted"), 5, "two is notified of the mute")
             publication.track.unmute()
-            await until(lambda: two.named("track_unmuted"), 5, "two is told of the unmute")
+            await until(lambda: two.named("track_unmuted"), 5, "two is notified of the unmute")
             heard = len(two.pitches["one"])
             await until(
-                lambda: len(two.pitches["one"]) > heard + 2 and two.hears("one", 440), 10, "sound is back"
+                lambda: len(two.pitches["one"]) > heard + 2 and two.hears("one", 440), 10, "audio is back"
             )
 
     asyncio.run(scenario())
@@ -156,7 +156,7 @@ def test_unpublish_reaches_the_other_node(cluster, room):
             publication = await one.publish_tone(440)
             await until(lambda: two.hears("one", 440), 15, "two hears one")
             await one.room.local_participant.unpublish_track(publication.sid)
-            await until(lambda: two.named("track_unpublished"), 5, "two is told of it")
+            await until(lambda: two.named("track_unpublished"), 5, "two is notified")
             again = await one.publish_tone(550)
             assert again.sid != publication.sid
             await until(lambda: two.hears("one", 550), 15, "two hears the new track")
@@ -164,7 +164,7 @@ def test_unpublish_reaches_the_other_node(cluster, room):
     asyncio.run(scenario())
 
 
-def test_speakers_are_named_on_every_node(cluster, room):
+def test_active_speakers_reach_other_nodes(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         two = Client(cluster.url(2), room, "two")
@@ -177,6 +177,6 @@ def test_speakers_are_named_on_every_node(cluster, room):
                     for (speakers,) in two.named("active_speakers_changed")
                 )
 
-            await until(named, 15, "two is told that one speaks")
+            await until(named, 15, "two is notified that one speaks")
 
     asyncio.run(scenario())

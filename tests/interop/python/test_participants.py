@@ -1,4 +1,4 @@
-"""Who is in the room and what is known of them, on every node."""
+"""Participant presence, metadata, permissions and tokens across nodes."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ def test_joins_and_leaves_are_seen_everywhere(cluster, room):
         async with together(*clients):
             for client in clients:
                 others = set(names) - {client.identity}
-                await until(lambda: set(client.room.remote_participants) == others, 5, "everybody is known")
+                await until(lambda: set(client.room.remote_participants) == others, 5, "all participants are listed")
             await clients[2].room.disconnect()
             for client in clients[:2]:
                 await until(lambda: "three" not in client.room.remote_participants, 5, "three is gone")
@@ -47,7 +47,7 @@ def test_own_metadata_needs_the_grant(cluster, room):
         two = Client(cluster.url(2), room, "two")
         async with together(one, two):
             await until(lambda: "one" in two.room.remote_participants, 5, "one is known")
-            # This SDK does not tell the application of the refusal; what others see tells.
+            # The Python SDK does not report the refusal, so the test checks the other participant's view.
             await one.room.local_participant.set_metadata("captain")
             publication = await one.publish_tone(440)
             seen = two.room.remote_participants["one"]
@@ -57,7 +57,7 @@ def test_own_metadata_needs_the_grant(cluster, room):
     asyncio.run(scenario())
 
 
-def test_who_may_not_publish_cannot(cluster, room):
+def test_publishing_requires_can_publish(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one", can_publish=False)
         two = Client(cluster.url(2), room, "two")
@@ -70,7 +70,7 @@ def test_who_may_not_publish_cannot(cluster, room):
     asyncio.run(scenario())
 
 
-def test_who_may_not_subscribe_gets_nothing(cluster, room):
+def test_subscribing_requires_can_subscribe(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
         deaf = Client(cluster.url(2), room, "deaf", can_subscribe=False)
@@ -86,18 +86,18 @@ def test_who_may_not_subscribe_gets_nothing(cluster, room):
 def test_publisher_chooses_its_subscribers(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
-        friend = Client(cluster.url(2), room, "friend")
-        stranger = Client(cluster.url(3), room, "stranger")
-        async with together(one, friend, stranger):
+        allowed = Client(cluster.url(2), room, "allowed")
+        denied = Client(cluster.url(3), room, "denied")
+        async with together(one, allowed, denied):
             one.room.local_participant.set_track_subscription_permissions(
                 allow_all_participants=False,
                 participant_permissions=[
-                    rtc.ParticipantTrackPermission(participant_identity="friend", allow_all=True)
+                    rtc.ParticipantTrackPermission(participant_identity="allowed", allow_all=True)
                 ],
             )
             await one.publish_tone(440)
-            await until(lambda: friend.hears("one", 440), 15, "the friend hears one")
-            assert not stranger.pitches
+            await until(lambda: allowed.hears("one", 440), 15, "the allowed hears one")
+            assert not denied.pitches
 
     asyncio.run(scenario())
 
@@ -127,7 +127,7 @@ def test_a_second_session_of_an_identity_replaces_the_first(cluster, room):
         async with together(first, watcher):
             second = Client(cluster.url(2), room, "one")
             async with together(second):
-                await until(lambda: first.named("disconnected"), 10, "the first is sent away")
+                await until(lambda: first.named("disconnected"), 10, "the first is disconnected")
                 ((reason,),) = first.named("disconnected")
                 assert reason == rtc.DisconnectReason.DUPLICATE_IDENTITY
                 await second.publish_tone(440)

@@ -5,27 +5,27 @@ import sys
 import time
 
 from balancer import Balancer
-from driver import PYTHON, Agent, assert_undisturbed, flows
+from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
 
 
 def test_call_on_three_nodes_survives_sigkill_of_one(own_cluster, room):
     async def scenario():
         balancer = Balancer([own_cluster.node(1).port])
         await balancer.start()
-        anna, ben, carl = people = [Agent(name, [sys.executable, PYTHON / "agent.py"]) for name in ("anna", "ben", "carl")]
-        await asyncio.gather(*(person.start() for person in people))
+        anna, ben, carl = participants = [Agent(name, [sys.executable, PYTHON / "agent.py"]) for name in ("anna", "ben", "carl")]
+        await asyncio.gather(*(participant.start() for participant in participants))
         joined = await anna.join(balancer.url, room)
         await ben.join(own_cluster.url(2), room)
         await carl.join(own_cluster.url(3), room)
-        await flows(people, "before the kill")
+        await wait_for_media(participants, "before the kill")
 
         for number in (2, 3):
             balancer.add(own_cluster.node(number).port)
         killed_at = time.monotonic() * 1000
         await asyncio.to_thread(own_cluster.node(1).kill)
         assert (await anna.event("reconnected", killed_at))["sid"] == joined["sid"]
-        await flows(people, "after the kill")
-        assert_undisturbed(people, killed_at)
-        await asyncio.gather(*(person.end() for person in people))
+        await wait_for_media(participants, "after the kill")
+        assert_undisturbed(participants, killed_at)
+        await asyncio.gather(*(participant.end() for participant in participants))
 
     asyncio.run(scenario())

@@ -6,7 +6,7 @@ import sys
 import time
 
 from balancer import Balancer
-from driver import JS, PYTHON, Agent, assert_undisturbed, flows
+from driver import JS, PYTHON, Agent, assert_undisturbed, wait_for_media
 
 OLDEST = pathlib.Path(sys.prefix) / "oldest"
 
@@ -16,41 +16,41 @@ def test_the_newest_sdks_keep_their_sessions_when_their_node_dies(own_cluster, r
         balancer = Balancer([own_cluster.node(1).port])
         await balancer.start()
         browser = Agent("browser", ["node", JS / "agent_chromium.mjs"])
-        people = [
+        participants = [
             browser,
             Agent("python", [sys.executable, PYTHON / "agent.py"]),
             Agent("node", ["node", JS / "agent_node.mjs"]),
         ]
         joined = {}
-        for person in people:
-            await person.start()
-            joined[person.identity] = await person.join(balancer.url, room)
+        for participant in participants:
+            await participant.start()
+            joined[participant.identity] = await participant.join(balancer.url, room)
         assert joined["browser"]["channels"] == {"_reliable": 100, "_lossy": 101, "_data_track": 102}
-        await flows(people, "a call")
+        await wait_for_media(participants, "a call")
 
-        asked = await browser.order("republish")
+        asked = await browser.send("republish")
         mids = (await browser.event("republished", asked))["text"].split()
-        assert mids != sorted(mids, key=int), f"no section was used again: {mids}"
-        await flows(people, "a section was used again")
+        assert mids != sorted(mids, key=int), f"no section was reused: {mids}"
+        await wait_for_media(participants, "a section was reused")
 
         for number in (2, 3):
             balancer.add(own_cluster.node(number).port)
         died = time.monotonic() * 1000
         await asyncio.to_thread(own_cluster.node(1).kill)
-        for person in people:
-            returned = await person.event("reconnected", died)
-            assert returned["sid"] == joined[person.identity]["sid"], person.identity
-        await flows(people, "a node died")
-        assert_undisturbed(people, died)
-        for person in people:
-            await person.end()
+        for participant in participants:
+            returned = await participant.event("reconnected", died)
+            assert returned["sid"] == joined[participant.identity]["sid"], participant.identity
+        await wait_for_media(participants, "a node died")
+        assert_undisturbed(participants, died)
+        for participant in participants:
+            await participant.end()
 
     asyncio.run(scenario())
 
 
-def test_the_oldest_sdks_take_part(cluster, room):
+def test_oldest_sdks_exchange_media_and_data(cluster, room):
     async def scenario():
-        people = [
+        participants = [
             Agent("newest", [sys.executable, PYTHON / "agent.py"]),
             Agent("python", [sys.executable, PYTHON / "agent.py"], PYTHONPATH=str(OLDEST)),
             Agent(
@@ -59,13 +59,13 @@ def test_the_oldest_sdks_take_part(cluster, room):
                 FLOTILLA_LIVEKIT_CLIENT="livekit-client-oldest",
             ),
         ]
-        for number, person in enumerate(people, 1):
-            await person.start()
-            await person.join(cluster.url(number), room)
-        versions = {person.identity: person.events[0]["text"] for person in people}
+        for number, participant in enumerate(participants, 1):
+            await participant.start()
+            await participant.join(cluster.url(number), room)
+        versions = {participant.identity: participant.events[0]["text"] for participant in participants}
         assert (versions["python"], versions["browser"]) == ("1.0.1", "2.0.0")
-        await flows(people, "a call with old SDKs")
-        for person in people:
-            await person.end()
+        await wait_for_media(participants, "a call with old SDKs")
+        for participant in participants:
+            await participant.end()
 
     asyncio.run(scenario())

@@ -1,4 +1,4 @@
-"""Webhooks, as LiveKit's Python SDK receives them: their content, bad receivers, and the death of their sender."""
+"""Webhook content, retries after receiver errors, and delivery after the sending node is killed."""
 
 import asyncio
 import ssl
@@ -16,45 +16,45 @@ from livekit.protocol import models, rtc
 from media import KEY, Client, together, token, until
 
 PORT, OTHER_PORT = free_port(), free_port()
-LIFE = ["room_started", "room_finished"]
+ROOM_EVENTS = ["room_started", "room_finished"]
 
 
 @pytest.fixture(scope="module")
-def site():
-    own = {"url": f"http://127.0.0.1:{PORT}/own", "filter_params": {"include_events": LIFE}}
+def module_cluster():
+    own = {"url": f"http://127.0.0.1:{PORT}/own", "filter_params": {"include_events": ROOM_EVENTS}}
     presets = {"brief": {"departure_timeout": 1, "max_participants": 7, "metadata": "preset", "webhooks": [own]}}
     webhook = {"urls": [f"http://localhost:{PORT}"], "api_key": KEY, "allow_own_addresses": True}
     with Cluster.running(settings={"webhook": webhook, "room": {"room_configurations": presets}}) as cluster:
         yield cluster
 
 
-async def come_and_go(server, room):
+async def create_and_delete(server, room):
     await server.room.create_room(api.CreateRoomRequest(name=room))
     await server.room.delete_room(api.DeleteRoomRequest(room=room))
 
 
-def test_a_call_is_told_in_order(site, room):
+def test_webhook_events_of_a_call_arrive_in_order(module_cluster, room):
     async def scenario():
-        async with Receiver().at(PORT) as hooks, server_api(site.url(3)) as server, aiohttp.ClientSession() as http:
+        async with Receiver().at(PORT) as hooks, server_api(module_cluster.url(3)) as server, aiohttp.ClientSession() as http:
             listed = {}
 
             async def read(_, event):
-                people = await server.room.list_participants(api.ListParticipantsRequest(room=room))
-                listed[event.event] = [(one.identity, len(one.tracks)) for one in people.participants]
+                response = await server.room.list_participants(api.ListParticipantsRequest(room=room))
+                listed[event.event] = [(one.identity, len(one.tracks)) for one in response.participants]
 
             hooks.answer = read
             jwt = join_token(room, "anna", name="Anna", roomPreset="brief", roomConfig={"maxParticipants": 5})
-            async with together(Client(site.url(2), room, "anna", jwt=jwt)) as (anna,):
+            async with together(Client(module_cluster.url(2), room, "anna", jwt=jwt)) as (anna,):
                 tone = await anna.publish_tone(440)
                 await hooks.has("track_published", room)
-                async with http.ws_connect(f"{site.url(1)}/rtc?access_token={token(room, 'no-media')}") as line:
-                    await line.send_bytes(rtc.SignalRequest(leave={}).SerializeToString())
+                async with http.ws_connect(f"{module_cluster.url(1)}/rtc?access_token={token(room, 'no-media')}") as socket:
+                    await socket.send_bytes(rtc.SignalRequest(leave={}).SerializeToString())
                     await hooks.has("participant_connection_aborted", room)
             await hooks.has("room_finished", room)
             await hooks.has("room_finished", room, "/own")
-        people = ["participant_joined", "track_published", "participant_connection_aborted", "track_unpublished"]
-        assert hooks.names(room) == ["room_started", *people, "participant_left", "room_finished"]
-        assert hooks.names(room, "/own") == LIFE
+        during = ["participant_joined", "track_published", "participant_connection_aborted", "track_unpublished"]
+        assert hooks.names(room) == ["room_started", *during, "participant_left", "room_finished"]
+        assert hooks.names(room, "/own") == ROOM_EVENTS
         started, joined, published, _, _, left, finished = hooks.of(room)
         assert (started.room.max_participants, started.room.metadata) == (5, "preset")
         assert (joined.participant.name, joined.room.num_participants) == ("Anna", 1)
@@ -66,7 +66,7 @@ def test_a_call_is_told_in_order(site, room):
     asyncio.run(scenario())
 
 
-def test_a_bad_answer_holds_up_only_its_room(site):
+def test_failed_webhook_delays_only_its_room(module_cluster):
     async def scenario():
         tries, hanging = [], asyncio.Event()
 
@@ -81,15 +81,15 @@ def test_a_bad_answer_holds_up_only_its_room(site):
             elif room.isdigit() and tries.count(room) == 1:
                 return web.Response(status=int(room), headers={"Location": "/elsewhere"})
 
-        async with server_api(site.url(1)) as server:
-            await come_and_go(server, "down")
+        async with server_api(module_cluster.url(1)) as server:
+            await create_and_delete(server, "down")
             async with Receiver().at(PORT) as hooks:
                 hooks.answer = misbehave
                 for room in ("hangs", "garbage", "307", "503", "400"):
-                    await come_and_go(server, room)
+                    await create_and_delete(server, room)
                 for room in ("down", "garbage", "307", "503", "400"):
                     await hooks.has("room_finished", room)
-                    assert hooks.names(room) == LIFE[room == "400" :]
+                    assert hooks.names(room) == ROOM_EVENTS[room == "400" :]
                 assert not hooks.of("hangs") and not hooks.of("307", "/elsewhere")
                 hanging.set()
                 await hooks.has("room_finished", "hangs")
@@ -99,7 +99,7 @@ def test_a_bad_answer_holds_up_only_its_room(site):
     asyncio.run(scenario())
 
 
-def test_own_addresses_need_a_permission_and_tls_is_checked(tmp_path, monkeypatch):
+def test_webhooks_refuse_own_addresses_by_default_and_verify_tls(tmp_path, monkeypatch):
     subprocess.run([ROOT / "tests/certificate.sh", tmp_path, "DNS:localhost"], check=True, capture_output=True)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -123,31 +123,32 @@ def test_own_addresses_need_a_permission_and_tls_is_checked(tmp_path, monkeypatc
         asyncio.run(scenario(cluster))
 
 
-def test_no_event_is_lost_when_its_sender_is_killed(site):
+def test_no_event_is_lost_when_its_sender_is_killed(module_cluster):
     async def scenario():
         pauses, hooks = [], Receiver()
         for number in range(ROUNDS):
-            leader, rooms = site.leader(), [f"kill-{number}-{at}" for at in range(20)]
-            is_owed, killed_at, before = asyncio.Event(), [], hooks.posts
+            leader, rooms = module_cluster.leader(), [f"kill-{number}-{at}" for at in range(20)]
+            all_queued, killed_at, before = asyncio.Event(), [], hooks.posts
 
-            # The leader dies with events that are confirmed, delivered but not confirmed, under way, and waiting.
+            # Kill the leader while events are in every state: confirmed, delivered but unconfirmed, in flight and
+            # queued.
             async def kill(*_):
-                await is_owed.wait()
+                await all_queued.wait()
                 if hooks.posts - before > number % 30 and not killed_at:
-                    site.node(leader).kill()
+                    module_cluster.node(leader).kill()
                     killed_at.append(time.monotonic())
                     return web.Response(status=503)
 
             hooks.answer = kill
-            async with hooks.at(PORT), server_api(site.url(leader)) as server:
+            async with hooks.at(PORT), server_api(module_cluster.url(leader)) as server:
                 for room in rooms:
-                    await come_and_go(server, room)
-                is_owed.set()
+                    await create_and_delete(server, room)
+                all_queued.set()
                 for room in rooms:
                     await hooks.has("room_finished", room)
-                    assert hooks.names(room) == LIFE
+                    assert hooks.names(room) == ROOM_EVENTS
                 pauses.append(time.monotonic() - killed_at[0])
-                await restart(site, leader)
+                await restart(module_cluster, leader)
         print(f"{ROUNDS} kills of the sender: {len(hooks.events)} events in {hooks.posts} posts", end="; ")
         print(f"all delivered after {statistics.median(pauses):.1f} s, at worst {max(pauses):.1f} s")
 

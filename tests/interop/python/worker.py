@@ -16,7 +16,7 @@ from livekit import agents, rtc
 RATE = 48_000
 
 
-def say(name, **more):
+def emit(name, **more):
     os.write(1, json.dumps({"name": name, "at": time.monotonic(), "pid": os.getpid(), **more}).encode() + b"\n")
 
 
@@ -30,11 +30,11 @@ async def answer(track, voice):
 
 async def entrypoint(context):
     job = context.job
-    say("began", job=job.id, room=job.room.name, metadata=job.metadata, attributes=dict(job.attributes))
+    emit("began", job=job.id, room=job.room.name, metadata=job.metadata, attributes=dict(job.attributes))
     voice, answers = rtc.AudioSource(RATE, 1), []
 
     async def end():
-        say("ended", job=job.id, room=job.room.name)
+        emit("ended", job=job.id, room=job.room.name)
         for task in answers:
             task.cancel()
 
@@ -45,7 +45,7 @@ async def entrypoint(context):
 
 
 async def main(url, name):
-    # Its own measure of load is the machine's, which tests keep busy.
+    # Report a fixed load. The default is the CPU load, which is high during tests.
     server = agents.AgentServer(
         ws_url=url,
         api_key="devkey",
@@ -58,7 +58,7 @@ async def main(url, name):
         initialize_process_timeout=60,
     )
     server.rtc_session(entrypoint, agent_name=name)
-    server.on("worker_registered", lambda _, server_info: say("registered", node=server_info.node_id))
+    server.on("worker_registered", lambda _, server_info: emit("registered", node=server_info.node_id))
     await server.run()
 
 

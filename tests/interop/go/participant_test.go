@@ -20,7 +20,7 @@ import (
 	"github.com/pion/webrtc/v4/pkg/media"
 )
 
-const patience = 20 * time.Second
+const timeout = 20 * time.Second
 
 type node struct {
 	URL string `json:"url"`
@@ -42,56 +42,56 @@ func inEachMode(t *testing.T, test func(*testing.T, ...lksdk.ConnectOption)) {
 	t.Run("one connection", func(t *testing.T) { test(t, lksdk.WithSinglePeerConnection()) })
 }
 
-// until waits for a condition; what names it when it never comes true.
+// until polls condition, and fails the test with the given description on timeout.
 func until(t *testing.T, what string, condition func() bool) {
 	t.Helper()
-	for end := time.Now().Add(patience); !condition(); time.Sleep(10 * time.Millisecond) {
+	for end := time.Now().Add(timeout); !condition(); time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("not within %v: %s", patience, what)
+			t.Fatalf("timed out after %v: %s", timeout, what)
 		}
 	}
 }
 
-// person is a participant with what it has noticed.
-type person struct {
+// participant is an SDK client with a record of its received packets and events.
+type participant struct {
 	*lksdk.Room
 	mu sync.Mutex
-	// Packets of each track, and the width of its newest picture, by track id.
+	// Packet count and latest frame width, by track sid.
 	packets map[string]int
 	widths  map[string]int
-	// How often the SDK has reported a track.
+	// Number of OnTrackSubscribed callbacks, by track sid.
 	reported map[string]int
 	data     map[string][]string
 	left     []string
 	resumed  int
 }
 
-func join(t *testing.T, url, identity string, options ...lksdk.ConnectOption) *person {
+func join(t *testing.T, url, identity string, options ...lksdk.ConnectOption) *participant {
 	t.Helper()
-	p := &person{
+	p := &participant{
 		packets:  map[string]int{},
 		widths:   map[string]int{},
 		reported: map[string]int{},
 		data:     map[string][]string{},
 	}
-	note := func(change func()) {
+	locked := func(change func()) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		change()
 	}
 	callback := &lksdk.RoomCallback{
-		OnReconnected: func() { note(func() { p.resumed++ }) },
+		OnReconnected: func() { locked(func() { p.resumed++ }) },
 		OnParticipantDisconnected: func(other *lksdk.RemoteParticipant) {
-			note(func() { p.left = append(p.left, other.Identity()) })
+			locked(func() { p.left = append(p.left, other.Identity()) })
 		},
 		ParticipantCallback: lksdk.ParticipantCallback{
 			OnTrackSubscribed: func(track *webrtc.TrackRemote, publication *lksdk.RemoteTrackPublication, _ *lksdk.RemoteParticipant) {
-				note(func() { p.reported[publication.SID()]++ })
+				locked(func() { p.reported[publication.SID()]++ })
 				go p.watch(track, publication.SID())
 			},
 			OnDataPacket: func(packet lksdk.DataPacket, from lksdk.DataReceiveParams) {
 				if user, ok := packet.(*lksdk.UserDataPacket); ok {
-					note(func() {
+					locked(func() {
 						p.data[from.SenderIdentity] = append(p.data[from.SenderIdentity], string(user.Payload))
 					})
 				}
@@ -108,12 +108,12 @@ func join(t *testing.T, url, identity string, options ...lksdk.ConnectOption) *p
 	if err != nil {
 		t.Fatalf("%s cannot join: %v", identity, err)
 	}
-	note(func() { p.Room = room })
+	locked(func() { p.Room = room })
 	t.Cleanup(room.Disconnect)
 	return p
 }
 
-func (p *person) watch(track *webrtc.TrackRemote, sid string) {
+func (p *participant) watch(track *webrtc.TrackRemote, sid string) {
 	for {
 		packet, _, err := track.ReadRTP()
 		if err != nil {
@@ -121,7 +121,7 @@ func (p *person) watch(track *webrtc.TrackRemote, sid string) {
 		}
 		width := 0
 		if track.Kind() == webrtc.RTPCodecTypeVideo {
-			width = pictureWidth(packet.Payload)
+			width = frameWidth(packet.Payload)
 		}
 		p.mu.Lock()
 		p.packets[sid]++
@@ -132,20 +132,20 @@ func (p *person) watch(track *webrtc.TrackRemote, sid string) {
 	}
 }
 
-func (p *person) count(sid string) int {
+func (p *participant) count(sid string) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.packets[sid]
 }
 
-func (p *person) width(sid string) int {
+func (p *participant) width(sid string) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.widths[sid]
 }
 
-// receives waits for packets that are newer than this call, of every one of these tracks.
-func (p *person) receives(t *testing.T, what string, sids ...string) {
+// receives waits for five new packets on each of the tracks.
+func (p *participant) receives(t *testing.T, what string, sids ...string) {
 	t.Helper()
 	for _, sid := range sids {
 		before := p.count(sid)
@@ -153,8 +153,8 @@ func (p *person) receives(t *testing.T, what string, sids ...string) {
 	}
 }
 
-// publication is another participant's track, as soon as the SDK knows it.
-func (p *person) publication(t *testing.T, identity, sid string) *lksdk.RemoteTrackPublication {
+// publication waits until a remote track is announced, and returns it.
+func (p *participant) publication(t *testing.T, identity, sid string) *lksdk.RemoteTrackPublication {
 	t.Helper()
 	var found *lksdk.RemoteTrackPublication
 	until(t, "the track "+sid+" of "+identity+" is announced", func() bool {
@@ -170,22 +170,22 @@ func (p *person) publication(t *testing.T, identity, sid string) *lksdk.RemoteTr
 	return found
 }
 
-func (p *person) speak(t *testing.T) string {
+func (p *participant) publishAudio(t *testing.T) string {
 	t.Helper()
 	codec := webrtc.RTPCodecCapability{MimeType: webrtc.MimeTypeOpus, ClockRate: 48000, Channels: 2}
-	track := localTrack(t, codec, &sound{})
+	track := localTrack(t, codec, &opusFrames{})
 	publication, err := p.LocalParticipant.PublishTrack(track, &lksdk.TrackPublicationOptions{
 		Name:   "voice",
 		Source: livekit.TrackSource_MICROPHONE,
 	})
 	if err != nil {
-		t.Fatalf("cannot publish sound: %v", err)
+		t.Fatalf("cannot publish audio: %v", err)
 	}
 	return publication.SID()
 }
 
-// film publishes a picture in three sizes, or in the largest alone.
-func (p *person) film(t *testing.T, simulcast bool) string {
+// publishVideo publishes VP8 with three simulcast layers, or only the largest layer.
+func (p *participant) publishVideo(t *testing.T, simulcast bool) string {
 	t.Helper()
 	codec := webrtc.RTPCodecCapability{MimeType: webrtc.MimeTypeVP8, ClockRate: 90000}
 	options := &lksdk.TrackPublicationOptions{
@@ -202,14 +202,14 @@ func (p *person) film(t *testing.T, simulcast bool) string {
 			livekit.VideoQuality_LOW: 320, livekit.VideoQuality_MEDIUM: 640, livekit.VideoQuality_HIGH: 1280,
 		} {
 			layer := &livekit.VideoLayer{Quality: quality, Width: width, Height: width * 9 / 16, Bitrate: width * 1000}
-			layers = append(layers, localTrack(t, codec, &pictures{width: width}, lksdk.WithSimulcast("camera", layer)))
+			layers = append(layers, localTrack(t, codec, &vp8Frames{width: width}, lksdk.WithSimulcast("camera", layer)))
 		}
 		publication, err = p.LocalParticipant.PublishSimulcastTrack(layers, options)
 	} else {
-		publication, err = p.LocalParticipant.PublishTrack(localTrack(t, codec, &pictures{width: 1280}), options)
+		publication, err = p.LocalParticipant.PublishTrack(localTrack(t, codec, &vp8Frames{width: 1280}), options)
 	}
 	if err != nil {
-		t.Fatalf("cannot publish pictures: %v", err)
+		t.Fatalf("cannot publish video: %v", err)
 	}
 	return publication.SID()
 }
@@ -226,26 +226,26 @@ func localTrack(t *testing.T, codec webrtc.RTPCodecCapability, from lksdk.Sample
 	return track
 }
 
-type sound struct{ lksdk.BaseSampleProvider }
+type opusFrames struct{ lksdk.BaseSampleProvider }
 
-func (*sound) NextSample(context.Context) (media.Sample, error) {
+func (*opusFrames) NextSample(context.Context) (media.Sample, error) {
 	return media.Sample{Data: make([]byte, 40), Duration: 20 * time.Millisecond}, nil
 }
 
-// pictures are VP8 key frames that say their size (RFC 6386 §9.1) and hold nothing.
-type pictures struct {
+// vp8Frames provides dummy VP8 key frames with a valid size header (RFC 6386 §9.1).
+type vp8Frames struct {
 	lksdk.BaseSampleProvider
 	width uint32
 }
 
-func (p *pictures) NextSample(context.Context) (media.Sample, error) {
+func (p *vp8Frames) NextSample(context.Context) (media.Sample, error) {
 	height := p.width * 9 / 16
 	frame := make([]byte, 200)
 	copy(frame, []byte{0x10, 0, 0, 0x9d, 0x01, 0x2a, byte(p.width), byte(p.width >> 8), byte(height), byte(height >> 8)})
 	return media.Sample{Data: frame, Duration: 50 * time.Millisecond}, nil
 }
 
-func pictureWidth(payload []byte) int {
+func frameWidth(payload []byte) int {
 	var packet codecs.VP8Packet
 	frame, err := packet.Unmarshal(payload)
 	if err != nil || packet.S == 0 || len(frame) < 10 || frame[0]&1 != 0 {

@@ -1,7 +1,7 @@
-"""A guest in somebody else's room: publishes, and reports once it sees and hears everybody named.
+"""The demo test's Python client. It publishes, and waits for audio and video from each OTHER.
 
-usage: guest.py URL ROOM IDENTITY OTHER…
-prints one line of JSON and stays until it is stopped.
+usage: demo_client.py URL ROOM IDENTITY OTHER…
+Prints one JSON line, and then stays connected until it is killed.
 """
 
 import asyncio
@@ -21,8 +21,8 @@ async def main(url, room, identity, *others):
         loud[other] = loud.get(other, False) or any(pitch > 0 for pitch in me.pitches.get(other, []))
         return loud[other]
 
-    await until(lambda: all(other in me.sizes for other in others), 60, "pictures of everybody")
-    await until(lambda: all(hears(other) for other in others), 60, "sound of everybody")
+    await until(lambda: all(other in me.sizes for other in others), 60, "video from all participants")
+    await until(lambda: all(hears(other) for other in others), 60, "audio from all participants")
     print(json.dumps({"sees": sorted(me.sizes), "hears": sorted(o for o in loud if loud[o])}), flush=True)
     await asyncio.Event().wait()
 

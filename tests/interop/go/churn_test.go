@@ -15,7 +15,7 @@ func TestLeaveAndReturn(t *testing.T) {
 		const guests, rounds = 3, 6
 		nodes := nodes(t)
 		host := join(t, nodes[0].URL, "host", options...)
-		present := make([]*person, guests)
+		present := make([]*participant, guests)
 		for round := range rounds {
 			tracks := make([][]string, guests)
 			var all sync.WaitGroup
@@ -25,7 +25,7 @@ func TestLeaveAndReturn(t *testing.T) {
 						guest.Disconnect()
 					}
 					guest := join(t, nodes[number%len(nodes)].URL, fmt.Sprintf("guest %d", number), options...)
-					tracks[number] = []string{guest.speak(t), guest.film(t, false)}
+					tracks[number] = []string{guest.publishAudio(t), guest.publishVideo(t, false)}
 					present[number] = guest
 				})
 			}
@@ -40,15 +40,15 @@ func TestLeaveAndReturn(t *testing.T) {
 	})
 }
 
-// TestLastWish changes subscriptions faster than they can be negotiated.
-func TestLastWish(t *testing.T) {
+// TestLastSubscriptionChangeWins changes subscriptions faster than they can be negotiated.
+func TestLastSubscriptionChangeWins(t *testing.T) {
 	inEachMode(t, func(t *testing.T, options ...lksdk.ConnectOption) {
 		nodes := nodes(t)
 		alice := join(t, nodes[0].URL, "alice", options...)
 		bob := join(t, nodes[1].URL, "bob", options...)
-		tracks := []string{alice.speak(t), alice.film(t, true)}
+		tracks := []string{alice.publishAudio(t), alice.publishVideo(t, true)}
 		bob.receives(t, "before", tracks...)
-		wish := func(sid string, subscribed bool) {
+		subscribe := func(sid string, subscribed bool) {
 			if err := bob.publication(t, "alice", sid).SetSubscribed(subscribed); err != nil {
 				t.Fatal(err)
 			}
@@ -56,14 +56,14 @@ func TestLastWish(t *testing.T) {
 		}
 		for range 10 {
 			for _, sid := range tracks {
-				wish(sid, false)
-				wish(sid, true)
+				subscribe(sid, false)
+				subscribe(sid, true)
 			}
 		}
 		bob.receives(t, "subscribed in the end", tracks...)
 		for _, sid := range tracks {
-			wish(sid, true)
-			wish(sid, false)
+			subscribe(sid, true)
+			subscribe(sid, false)
 			until(t, "not subscribed in the end", func() bool {
 				before := bob.count(sid)
 				time.Sleep(300 * time.Millisecond)
