@@ -3,6 +3,9 @@
 //!
 //! Reads the sources as text; `cargo test --package testkit --test tidy`.
 
+#[path = "tidy/docs.rs"]
+mod docs;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};

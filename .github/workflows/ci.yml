@@ -1,0 +1,62 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  # Runs as an ordinary user, which proves that `make test` needs no root.
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
+      - run: make lint
+      - run: make test
+
+  test-system:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # The tests need Debian's browsers, network namespaces, loop devices and IPv6.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size 2g --volume /dev:/dev --sysctl net.ipv6.conf.all.disable_ipv6=0
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/interop/go/go.mod
+          cache-dependency-path: tests/interop/go/go.sum
+      - run: git config --global --add safe.directory "$PWD"
+      - run: apt-get update && apt-get install -y python3-venv
+      - run: make test-system
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: artifacts
+          path: artifacts
+
+  deny:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: EmbarkStudios/cargo-deny-action@v2
