@@ -1,8 +1,7 @@
-//! A LiveKit client for tests and load: v0 signalling (`/rtc`, two peer connections) on the `webrtc`
-//! crate, reporting every RTP packet and data message with its arrival time.
+//! A LiveKit client for `tests/e2e`, `tests/load` and `jepsen`, built on the `webrtc` crate.
 //!
-//! Feeds on `signal` (WebSocket) and `peer` (peer connections); used by `tests/e2e`, `tests/load` and
-//! `jepsen`. One task per client owns the negotiation.
+//! It uses v0 signalling (`/rtc`, two peer connections) and reports every RTP packet and data
+//! message with its arrival time. One task per client owns the negotiation.
 
 mod peer;
 mod resume;
@@ -43,23 +42,23 @@ pub struct Packet {
     pub marker: bool,
     /// Payload.
     pub payload: Bytes,
-    /// When.
+    /// Arrival time.
     pub at: Instant,
 }
 
 /// One data message as it arrived.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// Came over `_reliable`.
+    /// Whether the message arrived on the reliable data channel.
     pub reliable: bool,
     /// The packet.
     pub packet: proto::DataPacket,
-    /// When.
+    /// Arrival time.
     pub at: Instant,
 }
 
 impl Message {
-    /// What an application said; `None` for packets of other kinds.
+    /// Returns the payload of a user packet, or `None` for other packet kinds.
     #[must_use]
     pub fn user(&self) -> Option<&[u8]> {
         match &self.packet.value {
@@ -69,40 +68,40 @@ impl Message {
     }
 }
 
-/// How to connect.
+/// Connection options of a test client.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Base URL of a node, `http://host:port`.
     pub url: String,
     /// Join token.
     pub token: String,
-    /// Wants everything by itself.
+    /// Subscribes to all tracks automatically.
     pub auto_subscribe: bool,
     /// Local addresses to gather from, e.g. `127.0.0.1:0`.
     pub bind: String,
-    /// NACK, reports and bandwidth feedback.
+    /// Enables NACK, receiver reports and transport-wide feedback.
     pub feedback: bool,
     /// Opens the publisher connection and its data channels.
     pub publishes: bool,
-    /// Keeps its connections when the signal connection breaks, and does not ask for another.
+    /// Keeps the peer connections open when the signal connection breaks, and does not resume.
     pub stays: bool,
-    /// Counts media where it arrives and decrypts only samples of it: for load.
+    /// For load tests: counts packets at the socket and decrypts only a sample.
     pub tap: Option<Arc<Tap>>,
-    /// Carries its media over TCP instead of UDP.
+    /// Carries media over TCP instead of UDP.
     pub tunnel: Option<Tunnel>,
     /// How long to wait for the join and for the transport.
     pub timeout: Duration,
-    /// Base URLs to ask in turn for the session when the signal connection is lost, as SDKs ask their one URL,
-    /// which leads to whichever node answers. Without any the session ends with the connection.
+    /// Base URLs to try in turn for a resume, in place of a load balancer. If empty, the session
+    /// ends with the signal connection.
     pub resume_at: Vec<String>,
-    /// How long the server may say nothing before the signal connection counts as lost.
+    /// Idle timeout of the signal connection.
     pub silence_max: Duration,
-    /// How often to ping; none: as often as the server asks for.
+    /// Ping interval. `None` uses the interval from the join response.
     pub ping_every: Option<Duration>,
 }
 
 impl Options {
-    /// A client on loopback with everything on.
+    /// Returns options for a loopback client that publishes, auto-subscribes and sends feedback.
     #[must_use]
     pub fn new(url: &str, token: String) -> Self {
         Self {
@@ -125,11 +124,11 @@ impl Options {
 
 /// A connected participant.
 pub struct Client {
-    /// What the server said first.
+    /// The server's join response.
     pub join: Box<proto::JoinResponse>,
-    /// RTP packets, dropped when nobody reads and 65,536 wait.
+    /// Received RTP packets. New packets are dropped while 65,536 are queued.
     pub packets: mpsc::Receiver<Packet>,
-    /// Data messages, with the same limit.
+    /// Received data messages. New messages are dropped while 65,536 are queued.
     pub messages: mpsc::Receiver<Message>,
     responses: broadcast::Sender<Arc<Told>>,
     asks: mpsc::Sender<Ask>,
@@ -148,10 +147,10 @@ struct Publish {
 const QUEUE: usize = 65_536;
 
 impl Client {
-    /// Joins, and returns once the join response is in and the subscriber connection is up.
+    /// Joins a room and waits until the subscriber connection is established.
     ///
     /// # Errors
-    /// The HTTP status and text of a refusal, or what did not happen within the timeout.
+    /// Fails on timeout, or with the HTTP status and body if the server refuses the join.
     pub async fn connect(mut options: Options) -> Result<Self> {
         let timeout = options.timeout;
         let (socket, join) = tokio::time::timeout(timeout, signal::open(&options))
@@ -208,7 +207,7 @@ impl Client {
         Ok(client)
     }
 
-    /// A stream of everything the server says from now on.
+    /// Subscribes to all later signal responses.
     #[must_use]
     pub fn responses(&self) -> broadcast::Receiver<Arc<Told>> {
         self.responses.subscribe()
@@ -226,13 +225,13 @@ impl Client {
             .context("the session has ended")
     }
 
-    /// Whether the session is still driven.
+    /// Returns true while the session's task is running.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         !self.driver.is_finished()
     }
 
-    /// How often it has got its session back after it had lost its signal connection.
+    /// Returns the number of successful resumes.
     #[must_use]
     pub fn resumes(&self) -> u32 {
         self.resumes.load(Ordering::Relaxed)
@@ -277,10 +276,10 @@ impl Client {
             .context("the session ended")?
     }
 
-    /// Sends a user packet to everybody in the room.
+    /// Broadcasts a user packet to the room.
     ///
     /// # Errors
-    /// If the channel does not open within ten seconds or the session has ended.
+    /// Fails if the channel does not open within ten seconds or the session has ended.
     pub async fn send(&self, payload: &[u8], topic: &str, reliable: bool) -> Result<()> {
         self.channels.send(payload, topic, reliable).await
     }
@@ -290,7 +289,7 @@ impl Client {
         self.channels.waiting_bytes().await
     }
 
-    /// Leaves politely and waits for the end.
+    /// Sends a leave request and waits up to three seconds for the session to close.
     pub async fn leave(self) {
         let leave = proto::LeaveRequest {
             reason: proto::DisconnectReason::ClientInitiated as i32,
@@ -319,9 +318,9 @@ struct Driver {
     options: Options,
     sid: String,
     resumes: Arc<AtomicU32>,
-    /// When the server said something last.
+    /// Arrival time of the last signal response.
     heard_at: Instant,
-    /// By when the connections have to be up again after a resume.
+    /// Deadline for the peer connections to reconnect after a resume.
     up_by: Option<Instant>,
 }
 
@@ -337,7 +336,7 @@ async fn drive(mut driver: Driver) -> Result<()> {
             Step::Goes => {}
             Step::Left => break Ok(()),
             Step::Ended(why) => break Err(why),
-            // Until the client is dropped.
+            // Keep the peer connections open without signalling.
             Step::Lost(_) if driver.options.stays => std::future::pending().await,
             Step::Lost(why) if driver.options.resume_at.is_empty() => break why,
             Step::Lost(_) => {
@@ -352,14 +351,14 @@ async fn drive(mut driver: Driver) -> Result<()> {
     outcome
 }
 
-/// What one thing that happened to a session means for it.
+/// The outcome of one iteration of the session loop.
 enum Step {
     Goes,
-    /// By our own wish.
+    /// The client left voluntarily.
     Left,
-    /// For good.
+    /// The session failed and cannot be resumed.
     Ended(anyhow::Error),
-    /// The signal connection is gone; with the reason, if it broke.
+    /// The signal connection closed or failed.
     Lost(Result<()>),
 }
 
@@ -373,7 +372,7 @@ impl Step {
 }
 
 impl Driver {
-    /// One thing after the other: what the server says, what is asked for, the time.
+    /// Handles the next signal response, application request or ping tick.
     async fn step(&mut self) -> Step {
         tokio::select! {
             told = self.socket.next() => match told {
@@ -398,13 +397,13 @@ impl Driver {
             }
             _ = self.ping.tick() => {
                 if self.heard_at.elapsed() > self.options.silence_max {
-                    return Step::Lost(Err(anyhow::anyhow!("the server says nothing")));
+                    return Step::Lost(Err(anyhow::anyhow!("signal connection timed out")));
                 }
                 if self.is_overdue() {
                     return Step::Lost(Err(anyhow::anyhow!("no connection after a resume")));
                 }
                 if self.peers.is_stuck().await {
-                    return Step::Ended(anyhow::anyhow!("the server takes no messages any more"));
+                    return Step::Ended(anyhow::anyhow!("the server stopped acknowledging data messages"));
                 }
                 let ping = Ask::PingReq(proto::Ping::default());
                 Step::sent(self.socket.send(ping).await)

@@ -1,7 +1,7 @@
-//! Real clusters: `flotilla` processes on loopback, bootstrapped with the CLI as an operator would.
+//! Test clusters of real `flotilla` processes, bootstrapped with the CLI.
 //!
-//! Judged from outside only: HTTP, signalling and `flotilla admin --json`. A cluster ends with its
-//! value; a node that printed a panic fails the test that owned it.
+//! Tests observe a cluster only through HTTP, signalling and `flotilla admin --json`. Dropping a
+//! cluster kills its nodes. [`Cluster::stop`] fails if a node has panicked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -21,10 +21,11 @@ use crate::token::{KEY, SECRET};
 const CLUSTER_SECRET: &str = "test cluster secret, long enough";
 const ADMIN_TOKEN: &str = "test admin token";
 
-/// Path of the binary under test: `FLOTILLA_BIN`, or `flotilla` beside the test's own profile folder.
+/// Returns the binary under test: `FLOTILLA_BIN`, or `flotilla` in a parent folder of the test
+/// binary.
 ///
 /// # Errors
-/// If there is none; says how to build it.
+/// Fails if the binary has not been built.
 pub fn binary() -> Result<PathBuf> {
     if let Some(chosen) = std::env::var_os("FLOTILLA_BIN") {
         return Ok(chosen.into());
@@ -36,27 +37,27 @@ pub fn binary() -> Result<PathBuf> {
         .context("no flotilla binary: make build")
 }
 
-/// Where a node runs.
+/// The environment in which a test node runs.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// Its region.
+    /// Region name.
     pub region: &'static str,
-    /// Address that everything of the node listens on.
+    /// IP address of all the node's listeners.
     pub address: IpAddr,
-    /// Network namespace its process runs in; none for this process's own.
+    /// Network namespace. `None` uses the namespace of the test.
     pub namespace: Option<String>,
-    /// Program it runs; none: [`binary`].
+    /// The binary to run. `None` uses [`binary`].
     pub binary: Option<PathBuf>,
-    /// Folder for its data, on whatever disk that is; none: beside its configuration.
+    /// Data folder. `None` puts it next to the configuration file.
     pub data: Option<PathBuf>,
-    /// Address for its media that moves to another node when it dies.
+    /// Floating IP for media, which another node takes over if this node fails.
     pub floating: Option<IpAddr>,
-    /// What its process finds in its environment besides this process's own.
+    /// Additional environment variables.
     pub environment: Vec<(String, String)>,
 }
 
 impl Place {
-    /// Loopback of this process.
+    /// Returns the default environment: loopback in the test's own namespace.
     #[must_use]
     pub fn here() -> Self {
         Self {
@@ -77,11 +78,11 @@ impl Place {
 
 /// A node's process and where it listens.
 pub struct Node {
-    /// Its id, from 1.
+    /// Node id, starting at 1.
     pub id: u64,
-    /// HTTP and WebSocket.
+    /// Base URL for HTTP and WebSocket.
     pub url: String,
-    /// UDP port of its first shard; the others follow.
+    /// UDP port of the first shard. Further shards use consecutive ports.
     pub udp_port: u16,
     place: Place,
     cluster_address: String,
@@ -101,7 +102,7 @@ impl Node {
     ) -> Result<Self> {
         let home = folder.join(format!("n{id}"));
         std::fs::create_dir_all(&home)?;
-        // A namespace of its own has every port to give.
+        // The default ports are free in a dedicated namespace.
         let (port, cluster, admin, udp) = if place.namespace.is_some() {
             (7880, 7890, 7891, 7882)
         } else {
@@ -148,7 +149,7 @@ impl Node {
         })
     }
 
-    /// `cluster join`, then the start.
+    /// Runs `flotilla cluster join` and starts the node.
     fn join(&mut self, peer: &str) -> Result<()> {
         let config = self.config.display().to_string();
         run(
@@ -168,7 +169,7 @@ impl Node {
         let mut command = match &self.place.namespace {
             None => Command::new(program),
             Some(namespace) => {
-                // `ip` becomes the program it starts: the child's id is the node's.
+                // `ip` execs the program, so the child's pid is the node's pid.
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace]).arg(program);
                 command
@@ -192,27 +193,27 @@ impl Node {
         Ok(())
     }
 
-    /// The program that its next start runs.
+    /// Sets the binary for the node's next start.
     pub fn set_binary(&mut self, program: &Path) {
         self.place.binary = Some(program.to_owned());
     }
 
-    /// Process id while it runs.
+    /// Returns the pid of the running process.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Child::id)
     }
 
-    /// Whether its process was started and has not ended.
+    /// Returns true if the process was started and has not exited.
     pub fn is_running(&mut self) -> bool {
         let ended = self.process.as_mut().map(Child::try_wait);
         matches!(ended, Some(Ok(None)))
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
-    /// If the process cannot be killed.
+    /// Fails if the process cannot be killed.
     pub fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.process.take() {
             child.kill()?;
@@ -221,18 +222,18 @@ impl Node {
         Ok(())
     }
 
-    /// SIGSTOP: what a frozen process looks like to everybody else.
+    /// Pauses the process with SIGSTOP.
     ///
     /// # Errors
-    /// If it does not run or cannot be signalled.
+    /// Fails if the process is not running or cannot be signalled.
     pub fn freeze(&self) -> Result<()> {
         self.signal("STOP")
     }
 
-    /// SIGCONT: ends [`Self::freeze`].
+    /// Resumes a paused process with SIGCONT.
     ///
     /// # Errors
-    /// If it does not run or cannot be signalled.
+    /// Fails if the process is not running or cannot be signalled.
     pub fn thaw(&self) -> Result<()> {
         self.signal("CONT")
     }
@@ -251,34 +252,34 @@ impl Node {
         Ok(())
     }
 
-    /// Where its HTTP listens, `host:port`.
+    /// Returns the HTTP listener's `host:port`.
     #[must_use]
     pub fn client_address(&self) -> &str {
         self.url.trim_start_matches("http://")
     }
 
-    /// Where other nodes reach it, `host:port`.
+    /// Returns the cluster listener's `host:port`.
     #[must_use]
     pub fn cluster_address(&self) -> &str {
         &self.cluster_address
     }
 
-    /// Its configuration file, which `flotilla node` takes.
+    /// Returns the path of the node's configuration file.
     #[must_use]
     pub fn config(&self) -> &Path {
         &self.config
     }
 
-    /// The arguments that let `flotilla admin` reach it.
+    /// Returns the arguments that point `flotilla admin` at this node.
     #[must_use]
     pub fn admin_arguments(&self) -> [&str; 4] {
         ["--address", &self.admin_address, "--token", ADMIN_TOKEN]
     }
 
-    /// Asks it to stop and waits for the end.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
-    /// If it has not ended 15 s after SIGTERM; it is killed then.
+    /// Kills the process and fails if it still runs after 15 s.
     pub fn terminate(&mut self) -> Result<()> {
         let Some(mut child) = self.process.take() else {
             return Ok(());
@@ -304,34 +305,34 @@ impl Node {
         crate::room_service::agent().get(&self.url).call().is_ok()
     }
 
-    /// What it has logged so far.
+    /// Returns the node's log output so far.
     #[must_use]
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 }
 
-/// Some nodes, of one region or several.
+/// A test cluster with one or more regions.
 pub struct Cluster {
-    /// The nodes; node `n` stands at `n - 1`.
+    /// The nodes. Node `n` has index `n - 1`.
     pub nodes: Vec<Node>,
     folder: TempDir,
 }
 
 impl Cluster {
-    /// Bootstraps: `cluster init`, a `cluster join` for each further node, then they run.
+    /// Bootstraps and starts a cluster of `count` nodes on loopback.
     ///
     /// # Errors
-    /// What did not come up, with the end of its log.
+    /// Fails if a node does not start. The error includes the end of its log.
     pub fn start(count: u64) -> Result<Self> {
         let places = vec![Place::here(); usize::try_from(count)?];
         Self::start_at(&places, &json!({}))
     }
 
-    /// The same with a place for each node, and settings that are added to every configuration.
+    /// Starts one node per given environment, with `settings` merged into each configuration.
     ///
     /// # Errors
-    /// What did not come up, with the end of its log.
+    /// Fails if a node does not start. The error includes the end of its log.
     pub fn start_at(places: &[Place], settings: &Value) -> Result<Self> {
         let folder = TempDir::with_prefix("flotilla-test-")?;
         let mut nodes: Vec<Node> = Vec::new();
@@ -370,13 +371,13 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Lets one more node join at the first one. Returns its id.
+    /// Adds a node through node 1 and returns its id.
     ///
     /// # Errors
-    /// What `cluster join` printed when it failed, or what did not come up.
+    /// Fails if `cluster join` fails or the node does not start.
     pub fn add(&mut self, place: Place, settings: &Value) -> Result<u64> {
         let id = self.nodes.len() as u64 + 1;
-        // An attempt that was refused has left a folder.
+        // Remove the folder that a refused earlier join may have left.
         let _ = std::fs::remove_dir_all(self.folder.path().join(format!("n{id}")));
         let mut node = Node::new(id, self.folder.path(), &[], place, settings)?;
         node.join(&self.nodes[0].cluster_address)?;
@@ -423,10 +424,11 @@ impl Cluster {
             .context("the region is not listed")
     }
 
-    /// Checks by `flotilla admin routes` that tracks cross regions, and that none enters a region twice.
+    /// Checks with `flotilla admin routes` that tracks cross regions and that none enters a region
+    /// twice.
     ///
     /// # Errors
-    /// The routes.
+    /// Fails with the list of routes otherwise.
     pub fn check_crossings(&self, room: &str) -> Result<()> {
         let listed = self.admin(&["routes", room])?;
         let routes = listed["routes"].as_array().into_iter().flatten();
@@ -441,10 +443,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGKILL to several nodes, before it waits for the end of any.
+    /// Sends SIGKILL to all given nodes, then waits for them to exit.
     ///
     /// # Errors
-    /// If a process cannot be killed.
+    /// Fails if a process cannot be killed.
     pub fn kill_together(&mut self, ids: RangeInclusive<u64>) -> Result<()> {
         let mut children: Vec<_> = ids.filter_map(|id| self.node(id).process.take()).collect();
         children.iter_mut().try_for_each(Child::kill)?;
@@ -462,10 +464,10 @@ impl Cluster {
         })
     }
 
-    /// Waits until a node that was started again answers.
+    /// Waits until a restarted node passes its HTTP health check.
     ///
     /// # Errors
-    /// If it does not within 20 s.
+    /// Times out after 20 s.
     pub fn wait_until_answers(&self, id: u64) -> Result<()> {
         self.wait_for(usize::try_from(id)? - 1)
     }
@@ -476,10 +478,10 @@ impl Cluster {
         &mut self.nodes[index]
     }
 
-    /// `flotilla admin … --json`, asked of a living node.
+    /// Runs `flotilla admin … --json` against the first running node.
     ///
     /// # Errors
-    /// What the command printed when it failed.
+    /// Returns the command's output if it fails.
     pub fn admin(&self, arguments: &[&str]) -> Result<Value> {
         let node = self
             .nodes
@@ -489,10 +491,10 @@ impl Cluster {
         self.admin_of(node.id, arguments)
     }
 
-    /// `flotilla admin … --json`, asked of one node.
+    /// Runs `flotilla admin … --json` against node `id`.
     ///
     /// # Errors
-    /// What the command printed when it failed.
+    /// Returns the command's output if it fails.
     pub fn admin_of(&self, id: u64, arguments: &[&str]) -> Result<Value> {
         let node = &self.nodes[usize::try_from(id)? - 1];
         let mut all = vec!["admin"];
@@ -502,11 +504,10 @@ impl Cluster {
         Ok(serde_json::from_str(&flotilla(&all)?)?)
     }
 
-    /// Gives a node that does not run an empty data folder and lets it join anew at another node. It must have been
-    /// removed from the cluster before.
+    /// Wipes the data folder of a stopped and removed node, and joins it again through node `at`.
     ///
     /// # Errors
-    /// What the command printed when it failed.
+    /// Returns the output of `cluster join` if it fails.
     pub fn join_anew(&mut self, id: u64, at: u64) -> Result<()> {
         let peer = self.node(at).cluster_address.clone();
         let node = self.node(id);
@@ -543,10 +544,10 @@ impl Cluster {
             .context("no leader")
     }
 
-    /// Stops every node and checks that none panicked.
+    /// Stops all nodes.
     ///
     /// # Errors
-    /// The line of the panic, or the node that would not stop.
+    /// Fails if a node has logged a panic or does not stop.
     pub fn stop(mut self) -> Result<()> {
         for node in &mut self.nodes {
             node.terminate()?;
@@ -573,10 +574,10 @@ impl Drop for Cluster {
     }
 }
 
-/// Runs the binary to its end and gives its output.
+/// Runs `flotilla` to completion and returns its standard output.
 ///
 /// # Errors
-/// Everything it printed, if it failed.
+/// Returns the command's output if it fails.
 pub fn flotilla(arguments: &[&str]) -> Result<String> {
     run(&binary()?, arguments)
 }
@@ -607,10 +608,10 @@ fn run_in(namespace: Option<&str>, program: &Path, arguments: &[&str]) -> Result
     Ok(out.into_owned())
 }
 
-/// Waits for a condition with a deadline.
+/// Polls `condition` until it is true.
 ///
 /// # Errors
-/// `what`, with the last failure of the condition, when the deadline passes.
+/// Times out after `limit`, reporting `what` and the condition's last error.
 pub fn wait(
     limit: Duration,
     what: &str,
@@ -629,15 +630,15 @@ pub fn wait(
     bail!("not within {limit:?}: {what} ({last:?})")
 }
 
-/// Ports that tests give to nodes: below those that the system gives to outgoing connections, which
-/// could take one before its node has it.
+/// Port range for test nodes. It is below the ephemeral range, so outgoing connections cannot take
+/// a port before its node binds it.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
-/// The first of `count` ports in a row that nobody has and that were not given out before.
+/// Allocates `count` consecutive free ports and returns the first.
 fn free_ports(count: u16, is_free: impl Fn(u16) -> bool) -> Result<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let span = PORTS.end - PORTS.start - count;
-    // Test programs that run beside each other begin at different places.
+    // Offset by pid, so that concurrent test binaries use different ports.
     let begin = std::process::id() % u32::from(span);
     for _ in 0..span / count {
         let offset = u32::from(NEXT.fetch_add(count, Ordering::Relaxed)) + begin;
@@ -649,15 +650,15 @@ fn free_ports(count: u16, is_free: impl Fn(u16) -> bool) -> Result<u16> {
     bail!("no {count} free ports in a row in {PORTS:?}")
 }
 
-/// The first of `count` UDP ports in a row that nobody has on loopback.
+/// Returns the first of `count` consecutive free UDP ports on loopback.
 ///
 /// # Errors
-/// If there are none.
+/// Fails if there is no such range.
 pub fn free_udp(count: u16) -> Result<u16> {
     free_ports(count, |port| UdpSocket::bind(("127.0.0.1", port)).is_ok())
 }
 
-/// Adds settings to a configuration, section by section.
+/// Merges `settings` recursively into a JSON configuration.
 pub fn merge(into: &mut Value, settings: &Value) {
     match (into, settings) {
         (Value::Object(into), Value::Object(settings)) => {

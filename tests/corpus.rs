@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 #[path = "fuzz/targets.rs"]
 mod targets;
 
-/// Mutations tried of each input. More find more and take longer.
+/// Number of mutations per corpus input.
 const MUTATIONS: u32 = 200;
 
 #[test]
@@ -21,7 +21,7 @@ fn every_target_survives_its_corpus_and_mutations_of_it() {
             inputs.push(fs::read(entry.expect("entry").path()).expect("input is readable"));
         }
         assert!(!inputs.is_empty(), "the corpus of {name} is empty");
-        // Whole engines, sessions and stores take longer: fewer of those.
+        // The stateful targets are slower, so they get fewer mutations.
         let mutations = if ["datagrams", "engine", "session", "store"].contains(name) {
             MUTATIONS / 10
         } else {
@@ -39,7 +39,7 @@ fn every_target_survives_its_corpus_and_mutations_of_it() {
 }
 
 #[test]
-fn targets_names_and_corpus_agree() {
+fn every_target_has_a_libfuzzer_entry_point() {
     for (name, _) in targets::TARGETS {
         let _ = targets::target(name);
         let file =

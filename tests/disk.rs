@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-/// Large enough for the work between two fresh disks.
+/// Image size in bytes, enough for all runs that reuse one disk.
 const SIZE: u64 = 768 * 1024 * 1024;
 
 /// `_IOR('X', 125, __u32)` of the kernel's ext4 header.
@@ -21,10 +21,10 @@ const EXT4_IOC_SHUTDOWN: libc::c_ulong = 0x8004_587D;
 /// Neither flush the journal nor the data.
 const NO_LOG_FLUSH: u32 = 2;
 
-/// Whether this machine can do it.
+/// Checks that this machine can mount ext4 loop devices.
 ///
 /// # Errors
-/// What is missing.
+/// Names the missing prerequisite.
 pub fn available() -> Result<(), String> {
     #[expect(unsafe_code, reason = "geteuid takes nothing and cannot fail")]
     let user = unsafe { libc::geteuid() };
@@ -57,10 +57,10 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes an empty disk in `folder` and mounts it. What was there before is gone.
+    /// Creates and mounts an empty disk in `folder`, replacing any previous image.
     ///
     /// # Errors
-    /// What cannot be made; without root it is the mount.
+    /// Fails if the image cannot be created or mounted. Mounting requires root.
     pub fn create(folder: &Path) -> anyhow::Result<Self> {
         let image = folder.join("disk.ext4");
         let point = folder.join("mounted");
@@ -80,16 +80,16 @@ impl Disk {
         Ok(disk)
     }
 
-    /// The folder in which its files are.
+    /// Returns the folder at which the disk is mounted.
     #[must_use]
     pub fn mount_point(&self) -> &Path {
         &self.point
     }
 
-    /// From now on nothing reaches the image any more, and all I/O on the disk fails.
+    /// Simulates a power cut: unsynced data is lost, and all further I/O fails.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// Fails if the kernel rejects the ioctl.
     pub fn cut_power(&self) -> anyhow::Result<()> {
         let root = File::open(&self.point).context("cannot open the mounted disk")?;
         let flags = NO_LOG_FLUSH;
@@ -105,10 +105,10 @@ impl Disk {
         Ok(())
     }
 
-    /// What a machine does when the power is back.
+    /// Unmounts and mounts the disk, as a reboot would.
     ///
     /// # Errors
-    /// Something holds the disk for longer than five seconds, or it cannot be mounted again.
+    /// Fails if the disk stays busy for five seconds or cannot be mounted.
     pub fn remount(&mut self) -> anyhow::Result<()> {
         self.unmount()?;
         self.mount()
@@ -130,7 +130,7 @@ impl Disk {
             if tries == 100 {
                 return Err(error);
             }
-            // A killed process lets go of its files a moment after it is waited for.
+            // A killed process's files can stay open briefly after it has been reaped.
             std::thread::sleep(Duration::from_millis(50));
         }
         self.mounted = false;
@@ -147,9 +147,9 @@ impl Drop for Disk {
     }
 }
 
-/// A folder for disks that processes in mount namespaces of their own have open, as those do that
-/// `ip netns exec` starts. Without it each of them would hold the disks mounted after a
-/// [`Disk::remount`], in the state they had before.
+/// Disks under a shared mount, for processes that `ip netns exec` starts in their own mount
+/// namespaces. Without mount propagation, those namespaces would keep the old mount after a
+/// [`Disk::remount`].
 #[derive(Debug)]
 pub struct Rack {
     disks: Vec<Disk>,
@@ -157,10 +157,10 @@ pub struct Rack {
 }
 
 impl Rack {
-    /// Makes and mounts so many disks. Processes that are to use them start afterwards.
+    /// Creates and mounts `count` disks. Start the processes that use them afterwards.
     ///
     /// # Errors
-    /// What cannot be made; without root it is the first mount.
+    /// Fails if a disk cannot be created or mounted. Mounting requires root.
     pub fn new(count: usize) -> anyhow::Result<Self> {
         let folder = tempfile::TempDir::with_prefix("flotilla-disks-")?;
         // Mounts and unmounts under a shared mount reach the namespaces that were copied from ours.
@@ -196,10 +196,10 @@ impl Drop for Rack {
     }
 }
 
-/// Copies a folder that may not exist; replaces what the copy held before.
+/// Replaces `to` with a copy of `from`. Only removes `to` if `from` does not exist.
 ///
 /// # Errors
-/// What cannot be copied.
+/// Fails if the removal or the copy fails.
 pub fn copy_folder(from: &Path, to: &Path) -> anyhow::Result<()> {
     if to.exists() {
         fs::remove_dir_all(to).context("cannot remove an old copy")?;

@@ -1,5 +1,6 @@
-//! What tests share: a LiveKit client on webrtc-rs's own peer connection, so that test and tested
-//! have no media code in common, real clusters of `flotilla` processes, and disks whose power can be cut.
+//! Shared test support: a LiveKit client, clusters of `flotilla` processes, and disks with
+//! simulated power cuts. The client uses webrtc-rs's peer connection instead of the server's media
+//! stack.
 
 pub mod client;
 pub mod cluster;

@@ -1,4 +1,4 @@
-//! What the kernel has counted for a process.
+//! Reads the CPU time of a process from `/proc`.
 
 use std::collections::HashMap;
 use std::fs;
@@ -21,10 +21,10 @@ pub fn cpu_ns(process: u32) -> Result<HashMap<String, u64>> {
     Ok(threads)
 }
 
-/// CPU time of all its present threads.
+/// Returns the total CPU time of a process's live threads.
 ///
 /// # Errors
-/// The process has ended.
+/// Fails if the process has exited.
 pub fn processor_time(process: u32) -> Result<Duration> {
     Ok(Duration::from_nanos(cpu_ns(process)?.values().sum()))
 }

@@ -1,4 +1,4 @@
-//! LiveKit's server API as a test sees it: Twirp over HTTP with JSON.
+//! A test client for LiveKit's server API: Twirp over HTTP with JSON.
 
 use std::time::Duration;
 

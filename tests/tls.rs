@@ -10,11 +10,11 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
-/// Makes or renews the certificate in a folder; `names` are as in `DNS:a.test,IP:10.0.0.1`. Returns
-/// the keys `cert_file` and `key_file`.
+/// Issues or renews the certificate in `folder`. `names` has the form `DNS:a.test,IP:10.0.0.1`.
+/// Returns the `cert_file` and `key_file` settings.
 ///
 /// # Errors
-/// What the script has printed.
+/// Returns the script's error output if it fails.
 pub fn issue(folder: &Path, names: &str) -> Result<Value> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/certificate.sh");
     let done = Command::new(script).arg(folder).arg(names).output()?;
@@ -26,11 +26,11 @@ pub fn issue(folder: &Path, names: &str) -> Result<Value> {
     Ok(json!({ "cert_file": folder.join("cert.pem"), "key_file": folder.join("key.pem") }))
 }
 
-/// A client that trusts a folder's authority. Its ClientHello takes several records, as one with a
-/// post-quantum key share does.
+/// Returns a TLS client configuration that trusts the CA in `folder`. Its ClientHello spans several
+/// records, like one with a post-quantum key share.
 ///
 /// # Errors
-/// The authority cannot be read.
+/// Fails if the CA certificate cannot be read.
 pub fn client(folder: &Path) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(folder.join("ca.pem"))?)?;

@@ -1,13 +1,13 @@
-//! Join tokens as any LiveKit server SDK makes them; not by the code under test.
+//! Signs access tokens as LiveKit's server SDKs do, independently of the code under test.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Map, Value, json};
 
-/// Key and secret that test clusters are configured with.
+/// API key of test clusters.
 pub const KEY: &str = "devkey";
-/// See [`KEY`].
+/// API secret of test clusters.
 pub const SECRET: &str = "secret";
 
 /// A token that lets `identity` join `room`; `more` adds to or replaces video grants.

@@ -1,7 +1,7 @@
-//! The client's side of ICE over TCP and of TURN over TCP or TLS.
+//! The client side of ICE-TCP and of TURN over TCP or TLS.
 //!
-//! A test can speak TURN by itself on a [`Line`]. The test client's peer connections get a socket that
-//! looks like UDP to them, and carries their datagrams through a line.
+//! Tests can send TURN requests directly on a [`Line`]. The test client's peer connections get a
+//! virtual UDP socket that tunnels their datagrams.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -34,7 +34,7 @@ use tokio_rustls::rustls::ClientConfig;
 use webrtc::runtime::{AsyncUdpSocket, RecvMeta, Transmit};
 
 const CHANNEL: u16 = 0x4000;
-/// Datagrams that wait each way. Beyond it the newest is dropped.
+/// Queue capacity in datagrams, per direction. A full queue drops new datagrams.
 const QUEUE: usize = 4096;
 
 /// How to reach a node without UDP.
@@ -44,13 +44,13 @@ pub struct Tunnel {
     pub address: SocketAddr,
     /// ICE or TURN.
     pub framing: Framing,
-    /// TLS, and the name to ask for.
+    /// TLS configuration and server name (SNI).
     pub tls: Option<(Arc<ClientConfig>, String)>,
-    /// Sent before all else.
+    /// PROXY protocol header, sent first. Empty for none.
     pub proxy_header: String,
-    /// TURN's user name and password. The test client takes them from its join.
+    /// TURN user name and password. The test client takes them from the join response.
     pub login: (String, String),
-    /// Bytes per second that it reads; 0: no limit.
+    /// Read rate limit in bytes per second. 0 means unlimited.
     pub read_rate: Arc<AtomicU64>,
 }
 
@@ -59,9 +59,9 @@ pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
-/// An open connection.
+/// An open ICE-TCP or TURN connection.
 pub struct Line {
-    /// Its bytes.
+    /// The underlying byte stream.
     pub io: Box<dyn Duplex>,
     tunnel: Tunnel,
     unread: BytesMut,
@@ -69,7 +69,7 @@ pub struct Line {
 }
 
 impl Tunnel {
-    /// Without TLS, and as fast as it can be.
+    /// Creates a tunnel without TLS or a rate limit.
     #[must_use]
     pub fn new(address: SocketAddr, framing: Framing) -> Self {
         Self {
@@ -82,14 +82,14 @@ impl Tunnel {
         }
     }
 
-    /// Connects.
+    /// Opens the connection.
     ///
     /// # Errors
-    /// Those of TCP and TLS.
+    /// Fails if the TCP or TLS handshake fails.
     pub async fn open(&self) -> Result<Line> {
         let socket = TcpSocket::new_v4()?;
         if self.read_rate.load(Ordering::Relaxed) > 0 {
-            // A slow line holds little. A slow reader's buffer would hold megabytes.
+            // Shrink the receive buffer to model a slow link. The default would absorb megabytes.
             socket.set_recv_buffer_size(8 * 1024)?;
         }
         let mut stream = socket.connect(self.address).await?;
@@ -111,7 +111,7 @@ impl Tunnel {
         })
     }
 
-    /// A socket that connects with its first datagram, and then serves that datagram's destination.
+    /// Returns a virtual UDP socket that connects on its first send and keeps that destination.
     pub(crate) fn socket(self, local: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
         let ((outgoing, to_send), (received, incoming)) =
             (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
@@ -157,10 +157,10 @@ impl Tunnel {
 }
 
 impl Line {
-    /// Makes an allocation.
+    /// Sends a TURN Allocate request.
     ///
     /// # Errors
-    /// `TURN error` with the code, or the connection's.
+    /// Fails on an I/O error, or with `TURN error` and the server's error code.
     pub async fn allocate(&mut self) -> Result<()> {
         self.request(
             METHOD_ALLOCATE,
@@ -171,10 +171,10 @@ impl Line {
         .await
     }
 
-    /// Binds the one channel.
+    /// Binds the connection's only TURN channel to `peer`.
     ///
     /// # Errors
-    /// As [`Self::allocate`].
+    /// Same as [`Self::allocate`].
     pub async fn bind(&mut self, peer: SocketAddr) -> Result<()> {
         let peer = PeerAddress {
             ip: peer.ip(),
@@ -184,10 +184,10 @@ impl Line {
             .await
     }
 
-    /// Sends a datagram.
+    /// Sends a framed datagram.
     ///
     /// # Errors
-    /// The connection's.
+    /// Fails on an I/O error.
     pub async fn send(&mut self, datagram: &[u8]) -> Result<()> {
         let mut bytes = Vec::new();
         write_prefixed(datagram, &mut bytes);
@@ -288,7 +288,7 @@ impl AsyncUdpSocket for TunnelSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let mut incoming = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
-        // A closed line is silent, as a UDP path would be.
+        // A closed connection reports no error, like a dead UDP path.
         let Poll::Ready(Some((from, datagram))) = incoming.poll_recv(cx) else {
             return Poll::Pending;
         };

@@ -1,4 +1,4 @@
-//! Three processes of one side, on ports of their own.
+//! Starts a three-node cluster of Flotilla or etcd on free loopback ports.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -12,15 +12,15 @@ use tonic::transport::{Channel, Endpoint};
 use crate::kv::Client;
 
 const NODES: u64 = 3;
-/// Longest wait for a cluster to have a leader.
+/// Timeout for the cluster to elect a leader.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Which side.
+/// The system under test.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum, Debug)]
 pub(crate) enum Kind {
-    /// Ours.
+    /// This build of Flotilla.
     Flotilla,
-    /// Another build of ours.
+    /// The baseline build of Flotilla.
     Before,
     /// etcd.
     Etcd,
@@ -36,7 +36,7 @@ impl Kind {
     }
 }
 
-/// A running cluster; its processes end with it.
+/// A running cluster. Dropping it kills its processes.
 pub(crate) struct Cluster {
     pub(crate) kind: Kind,
     children: Vec<Child>,
@@ -46,7 +46,7 @@ pub(crate) struct Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -81,7 +81,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Address of whoever leads.
+    /// Waits for a leader and returns its client address.
     pub(crate) async fn leader(&self) -> Result<String> {
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
@@ -106,7 +106,7 @@ pub(crate) fn connect(address: &str) -> Result<Channel> {
     Ok(endpoint.tcp_nodelay(true).connect_lazy())
 }
 
-/// Ports that are free now. All are bound before any is given back, so that they differ.
+/// Returns one free address per node. All ports are bound at the same time, so they are distinct.
 fn free_addresses() -> Result<Vec<String>> {
     let listeners: Vec<TcpListener> = (0..NODES)
         .map(|_| TcpListener::bind("127.0.0.1:0"))

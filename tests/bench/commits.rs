@@ -1,11 +1,9 @@
-//! `bench-commits`: how fast three nodes agree, side by side with etcd.
+//! `bench-commits`: compares the commit throughput and latency of Flotilla and etcd.
 //!
-//! Starts three node processes of ours (this program again, with `node`) and three of etcd from
-//! Debian's packages, all on loopback, all with their data on the same disk and synced before
-//! anything is acknowledged. One client process drives both through the same gRPC calls (etcd's
-//! `KV.Put`, see [`kv`]) at whoever leads, with 1, 64 and 512 writers of 200 bytes, in alternating
-//! rounds; prints operations per second, median and 99th percentile, and our ratio: the median over
-//! the rounds, and the round in which we did worst.
+//! Starts three nodes of each system on loopback. All use the same disk and sync before they
+//! acknowledge. One client sends etcd's `KV.Put` (see [`kv`]) to each leader in alternating rounds,
+//! with 1, 64 and 512 writers of 200 bytes. The report shows throughput, p50 and p99 latency, and
+//! Flotilla's median and worst ratio to etcd.
 
 #[path = "../../src/cli/allocator.rs"]
 mod allocator;
@@ -24,7 +22,7 @@ use crate::allocator::{Allocator, use_small_pages};
 use crate::cluster::{Cluster, Kind};
 use crate::measure::{Figures, Ratios, median, run};
 
-/// The one that `flotilla` has.
+/// The same allocator as in the `flotilla` binary.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
@@ -39,7 +37,7 @@ struct Arguments {
     /// Seconds per round.
     #[arg(long, default_value_t = 4)]
     seconds: u64,
-    /// Rounds per side and number of writers; the median round counts.
+    /// Rounds per system and number of writers. The median round is reported.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Bytes of each value.
@@ -48,10 +46,10 @@ struct Arguments {
     /// Folder for the data of all six processes; removed afterwards.
     #[arg(long)]
     data: Option<PathBuf>,
-    /// `bench-commits` of another build, as a third side.
+    /// The `bench-commits` binary of another build, to measure as a baseline.
     #[arg(long)]
     against: Option<PathBuf>,
-    /// Measures only one side.
+    /// Measures only this system.
     #[arg(long, value_enum)]
     only: Option<Kind>,
     /// Write the table as JSON too.
@@ -67,7 +65,7 @@ enum Role {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    // Nodes only: etcd would inherit it from the client.
+    // Disable huge pages only in the nodes, because etcd would inherit the setting from the client.
     if arguments.role.is_some() {
         use_small_pages();
     }
@@ -168,7 +166,7 @@ async fn bench(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Prints our figures divided by theirs, a line per number of writers, and returns them.
+/// Prints this build's ratios to `other` for each number of writers, and returns them as JSON.
 #[expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 fn print_ratios(other: Kind, ratios: &[(usize, Ratios)], rounds: usize) -> Vec<serde_json::Value> {
     println!("\nours divided by {}, over {rounds} rounds", other.name());

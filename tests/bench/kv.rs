@@ -1,6 +1,5 @@
-//! The little of etcd's gRPC that the benchmark needs, spoken to both sides: `KV.Put`,
-//! `KV.Range` of one key, and `Maintenance.Status` to find the leader. Field numbers are those of
-//! etcd's `rpc.proto`.
+//! The subset of etcd's gRPC API that the benchmark uses for both systems: `KV.Put`, and
+//! `Maintenance.Status` to find the leader. Field numbers follow etcd's `rpc.proto`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -27,14 +26,13 @@ pub(crate) struct PutRequest {
     pub(crate) value: Bytes,
 }
 
-/// Done.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct PutResponse {
     #[prost(message, optional, tag = "1")]
     pub(crate) header: Option<Header>,
 }
 
-/// Who answered.
+/// etcd's `ResponseHeader`, which identifies the responding member.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Header {
     #[prost(uint64, tag = "2")]
@@ -43,11 +41,10 @@ pub(crate) struct Header {
     pub(crate) revision: i64,
 }
 
-/// Asks who leads.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct StatusRequest {}
 
-/// Who leads.
+/// A member's status, reduced to the id of its leader.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct StatusResponse {
     #[prost(message, optional, tag = "1")]
@@ -92,7 +89,7 @@ async fn ready(grpc: &mut tonic::client::Grpc<Channel>) -> Result<(), Status> {
 
 type Answer<T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send>>;
 
-/// What a node answers with.
+/// The server side of the benchmark's two RPCs.
 pub(crate) trait Handler: Send + Sync + 'static {
     fn put(
         self: Arc<Self>,
@@ -125,7 +122,7 @@ impl<H: Handler> UnaryService<StatusRequest> for GetStatus<H> {
     }
 }
 
-/// Both services; each is added to a server under its own name.
+/// The `KV` or `Maintenance` gRPC service, selected by `MAINTENANCE`.
 pub(crate) struct Server<H, const MAINTENANCE: bool>(Arc<H>);
 
 impl<H, const MAINTENANCE: bool> Server<H, MAINTENANCE> {

@@ -1,4 +1,4 @@
-//! One round: so many writers, each waiting for its last write before it makes the next.
+//! Measures one round of a closed-loop workload, in which each writer has one write in flight.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::kv::{Client, PutRequest};
 /// Connections that the writers share.
 const CONNECTIONS: usize = 8;
 
-/// What a round gave.
+/// Throughput and latency of one round.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Figures {
     pub(crate) per_second: f64,
@@ -40,7 +40,7 @@ pub(crate) async fn run(
         };
         client.put(request).await.map_err(|status| anyhow!(status))
     };
-    // Every key exists, and every connection is open, before the clock runs.
+    // Create all keys and open all connections before timing starts.
     let mut prepared = JoinSet::new();
     for writer in 0..writers {
         prepared.spawn(put(clients[writer % clients.len()].clone(), writer, 0));
@@ -82,14 +82,14 @@ pub(crate) async fn run(
     })
 }
 
-/// The round in the middle, by operations per second.
+/// Returns the round with the median throughput.
 pub(crate) fn median(rounds: &[Figures]) -> Figures {
     let mut rounds = rounds.to_vec();
     rounds.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
     rounds[rounds.len() / 2]
 }
 
-/// Our figures divided by theirs, round by round.
+/// Per-round ratios of this build's results to another system's.
 #[derive(Debug)]
 pub(crate) struct Ratios {
     pub(crate) throughput: Spread,
@@ -97,7 +97,7 @@ pub(crate) struct Ratios {
     pub(crate) p99: Spread,
 }
 
-/// What the rounds gave, from the least to the most.
+/// Minimum, median and maximum over the rounds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Spread {
     pub(crate) min: f64,
@@ -106,7 +106,7 @@ pub(crate) struct Spread {
 }
 
 impl Ratios {
-    /// Compares rounds that followed each other. There is at least one.
+    /// Compares corresponding rounds of two systems. Requires at least one round.
     pub(crate) fn of(ours: &[Figures], theirs: &[Figures]) -> Self {
         let spread = |figure: fn(&Figures) -> f64| {
             let pairs = ours.iter().zip(theirs);

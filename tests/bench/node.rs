@@ -1,5 +1,5 @@
-//! One node process of ours: a group with its storage and cluster port, and etcd's `Put` in front
-//! of `propose`. Ends when its standard input closes, so that it never outlives the benchmark.
+//! A Flotilla node for the benchmark: a Raft group that serves etcd's `Put`. It exits when its
+//! standard input closes, so it never outlives the benchmark.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     /// Data folder.
     #[arg(long)]
     data: PathBuf,
-    /// Member to join; founds the cluster if absent.
+    /// Address of a member to join. Without it, the node bootstraps the cluster.
     #[arg(long)]
     seed: Option<String>,
 }
@@ -125,7 +125,7 @@ impl Handler for Node {
         let voters = status.members.iter().filter(|member| member.voter).count();
         StatusResponse {
             header: Some(self.header()),
-            // Nobody leads, as far as the benchmark is concerned, before all three vote.
+            // Report no leader until all three nodes are voters, so that the benchmark waits.
             leader: match status.leader {
                 Some(leader) if voters == 3 => leader.0,
                 _ => 0,

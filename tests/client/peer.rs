@@ -33,7 +33,7 @@ use super::resume::{Opened, Received, Sent, State};
 use super::tap::{Streams, TWCC, Tapped};
 use super::{Message, Options, Packet, SharedChannel};
 
-/// After this time without an acknowledgement, the client joins anew.
+/// The session fails if pending reliable data gets no acknowledgement for this long.
 const STUCK_MAX: Duration = Duration::from_secs(10);
 
 /// Publisher and subscriber connection of one client.
@@ -42,18 +42,18 @@ pub(super) struct Peers {
     subscriber: Arc<dyn PeerConnection>,
     pub(super) channels: Channels,
     offers: u32,
-    /// What a tapped client receives.
+    /// Receive statistics for generating feedback, if the client has a packet tap.
     streams: Option<Arc<Streams>>,
-    /// The server's candidates that came before its description: publisher's, subscriber's.
+    /// Remote candidates that arrived before the remote description, indexed by `SignalTarget`.
     early: [Option<Vec<RTCIceCandidateInit>>; 2],
-    /// Fingerprints of the certificates that the server has shown: publisher's, subscriber's.
+    /// The server's DTLS fingerprints, indexed by `SignalTarget`.
     shown: [Option<String>; 2],
-    /// What a resume has to tell.
+    /// The state to send in `SyncState` after a resume.
     pub(super) state: State,
-    /// While something waits on the reliable channel: how many bytes the server has acknowledged, and since when that has
-    /// not changed, as far as it was looked at.
+    /// The acknowledged byte count and when it was first observed, while reliable data is
+    /// outstanding.
     waits: Option<(u64, Instant)>,
-    /// How the connections that are in use stand.
+    /// The states of the peer connections in use.
     standings: Vec<watch::Receiver<RTCPeerConnectionState>>,
 }
 
@@ -65,10 +65,10 @@ pub(super) struct Channels {
     open: watch::Receiver<u8>,
     sequence: Arc<AtomicU32>,
     sent: Sent,
-    /// Bytes on the reliable channel so far.
+    /// Total bytes written to the reliable channel.
     handed_over: Arc<AtomicU64>,
-    /// Held while a message is handed over, and by a resume while it sends again: what is new comes after it,
-    /// or the server would take what is old for repeated.
+    /// Orders new messages after the retransmissions of a resume. Otherwise the server would drop
+    /// the retransmissions as duplicates.
     turn: Arc<Mutex<()>>,
 }
 
@@ -81,10 +81,10 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Sends one packet; sequence numbers count up by themselves.
+    /// Sends one packet with the next sequence number.
     ///
     /// # Errors
-    /// If the connection is gone.
+    /// Fails if the connection is closed.
     pub async fn write(&self, timestamp: u32, marker: bool, payload: Bytes) -> Result<()> {
         let mut sequence = self.sequence.lock().await;
         *sequence = sequence.wrapping_add(1);
@@ -196,8 +196,8 @@ impl PeerConnectionEventHandler for Handler {
     }
 }
 
-/// Sends a tapped client's reports of a track until its connection is gone. Others send them through
-/// their interceptors.
+/// Sends RTCP feedback for a track until the connection closes. Clients without a packet tap use
+/// interceptors instead.
 async fn report(track: Arc<dyn TrackRemote>, streams: Arc<Streams>) {
     let mut tick = tokio::time::interval(FEEDBACK_INTERVAL);
     for count in 0_usize.. {
@@ -214,7 +214,7 @@ async fn report(track: Arc<dyn TrackRemote>, streams: Arc<Streams>) {
     }
 }
 
-/// Lets a tapped client agree to what browsers agree to.
+/// Registers the RTCP feedback types and header extensions that browsers negotiate.
 fn agree_to_feedback(media: &mut MediaEngine) -> Result<()> {
     let kinds = [
         ("nack", ""),
@@ -263,7 +263,7 @@ async fn connection(options: &Options, handler: Handler) -> Result<Arc<dyn PeerC
     // Browsers answer `actpass` as DTLS client; this crate would not when the offerer is ICE-lite.
     let settings = SettingEngineBuilder::new()
         .with_answering_dtls_role(RTCDtlsRole::Client)
-        // No names are looked up: candidates here are addresses.
+        // All candidates are IP addresses, so mDNS is not needed.
         .with_multicast_dns_mode(MulticastDnsMode::Disabled)
         .build();
     let streams = handler.streams.clone();
@@ -358,8 +358,8 @@ impl Peers {
         })
     }
 
-    /// Notes what certificate the server shows. Another one than before asks for a new DTLS handshake (RFC 8842,
-    /// section 5.5), which the `webrtc` crate does not support: this client joins anew.
+    /// Records the server's DTLS fingerprint, and fails if it changed. A change requires a new
+    /// handshake (RFC 8842 §5.5), for which this client must rejoin.
     fn note_certificate(&mut self, target: proto::SignalTarget, sdp: &str) -> Result<()> {
         let fingerprint = sdp
             .lines()
@@ -376,8 +376,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Whether the server has acknowledged nothing for [`STUCK_MAX`] of what waits for it; this client then
-    /// joins anew.
+    /// Returns true if outstanding reliable data has had no acknowledgement for [`STUCK_MAX`].
     pub(super) async fn is_stuck(&mut self) -> bool {
         let Ok(waiting) = self.channels.reliable.outstanding_bytes().await else {
             return false;
@@ -420,7 +419,7 @@ impl Peers {
         Ok(answer)
     }
 
-    /// Takes the server's answer.
+    /// Applies the server's SDP answer.
     pub(super) async fn answered(&mut self, answer: &proto::SessionDescription) -> Result<()> {
         self.note_certificate(proto::SignalTarget::Publisher, &answer.sdp)?;
         let remote = RTCSessionDescription::answer(answer.sdp.clone())?;
@@ -431,7 +430,7 @@ impl Peers {
         self.add_early(proto::SignalTarget::Publisher).await
     }
 
-    /// Takes one of the server's candidates. Only those over UDP are used.
+    /// Adds a trickled remote candidate. Ignores candidates that are not UDP.
     pub(super) async fn trickled(&mut self, trickle: &proto::TrickleRequest) -> Result<()> {
         let candidate: RTCIceCandidateInit =
             serde_json::from_str(&trickle.candidate_init).context("server's candidate")?;
@@ -468,7 +467,7 @@ impl Peers {
             .context("server's candidate")
     }
 
-    /// Adds a track and gives the offer that announces it.
+    /// Adds a track and returns its sender and the new offer.
     pub(super) async fn add_track(
         &mut self,
         mime: &str,
@@ -514,8 +513,8 @@ impl Peers {
         self.state.published.push(published);
     }
 
-    /// The publisher connection's offer to go on at another place; candidates that come from now on
-    /// are of the new place.
+    /// Creates an ICE restart offer for the publisher connection. Buffers later candidates until
+    /// the next remote description.
     pub(super) async fn offer_anew(&mut self) -> Result<proto::SessionDescription> {
         self.early = [Some(vec![]), Some(vec![])];
         let options = RTCOfferOptions { ice_restart: true };
@@ -594,7 +593,7 @@ impl Channels {
             .fetch_add(bytes.len() as u64, Ordering::Relaxed);
     }
 
-    /// Sends again what the server does not have yet.
+    /// Retransmits the reliable messages with a sequence number above `after`.
     pub(super) async fn send_again(&self, after: u32) -> Result<()> {
         let _turn = self.turn.lock().await;
         for bytes in self.sent.after(after) {
@@ -604,7 +603,7 @@ impl Channels {
         Ok(())
     }
 
-    /// The publisher's channels as a resume tells them.
+    /// Returns the publisher's data channels for `SyncState`.
     pub(super) fn infos(&self) -> Vec<proto::DataChannelInfo> {
         [("_reliable", &self.reliable), ("_lossy", &self.lossy)]
             .into_iter()

@@ -1,6 +1,5 @@
-//! A session that has lost its signal connection and asks for itself back, at whichever node answers,
-//! as LiveKit's SDKs do: `reconnect=1`, `sync_state`, an offer with new ICE credentials, and what the
-//! server has not received yet once more.
+//! Resumes a session on any healthy node, as LiveKit's SDKs do. The client connects with
+//! `reconnect=1`, sends `SyncState`, restarts ICE and retransmits unacknowledged data messages.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -15,21 +14,21 @@ use tokio::net::TcpStream;
 
 use super::{Driver, signal};
 
-/// How long it is tried: SDKs give up after about so long and join anew.
+/// Overall resume timeout. SDKs fall back to a rejoin after about this time.
 const RESUME_MAX: Duration = Duration::from_secs(10);
-/// One node may take so long to answer.
+/// Timeout for one node's response to a resume.
 const ANSWER_MAX: Duration = Duration::from_millis(1000);
-/// And so long to say that it takes clients.
+/// Timeout for a node's health check.
 const CHECK_MAX: Duration = Duration::from_millis(300);
-/// How long the connections may take to come up again after a resume before it counts as failed. SDKs give them
-/// fifteen seconds; media is to be measured here, not their patience.
+/// Timeout for the peer connections to reconnect after a resume. The SDKs' fifteen seconds would
+/// dominate the measured media gaps.
 const UP_MAX: Duration = Duration::from_secs(3);
-/// Between two rounds over all nodes.
+/// Delay before all nodes are tried again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Reliable messages kept to be sent again.
+/// Maximum number of reliable messages buffered for retransmission.
 const SENT_MAX: usize = 1000;
 
-/// What the server must be told of a session.
+/// The session state that the client sends in `SyncState`.
 pub(super) struct State {
     /// The subscriber connection's last offer and answer.
     pub(super) offer: Option<proto::SessionDescription>,
@@ -51,18 +50,18 @@ impl State {
     }
 }
 
-/// Number of the last reliable message of each sender. The lock has two owners: the channel's task and the
-/// session's, which tells it.
+/// The last sequence number received from each sender. The data channel's task writes it, and the
+/// session's task reads it on resume.
 #[derive(Clone, Default)]
 pub(super) struct Received(Arc<Mutex<HashMap<String, u32>>>);
 
 impl Received {
-    /// Notes a reliable message; false if it was sent again and is here already.
+    /// Records a reliable message. Returns false if it is a duplicate.
     pub(super) fn is_new(&self, packet: &proto::DataPacket) -> bool {
         if packet.sequence == 0 || packet.participant_sid.is_empty() {
             return true;
         }
-        let mut last = self.0.lock().expect("no holder panics");
+        let mut last = self.0.lock().expect("lock is not poisoned");
         let last = last.entry(packet.participant_sid.clone()).or_insert(0);
         let is_new = packet.sequence > *last;
         *last = packet.sequence.max(*last);
@@ -70,7 +69,7 @@ impl Received {
     }
 
     fn states(&self) -> Vec<proto::DataChannelReceiveState> {
-        let last = self.0.lock().expect("no holder panics");
+        let last = self.0.lock().expect("lock is not poisoned");
         last.iter()
             .map(|(sid, sequence)| proto::DataChannelReceiveState {
                 publisher_sid: sid.clone(),
@@ -80,18 +79,19 @@ impl Received {
     }
 }
 
-/// Channels that the server has opened on the subscriber connection: label and number. Two owners, as above.
+/// Ids of the subscriber connection's data channels, by label. Shared by the event handler and the
+/// session's task.
 #[derive(Clone, Default)]
 pub(super) struct Opened(Arc<Mutex<HashMap<String, u32>>>);
 
 impl Opened {
     pub(super) fn note(&self, label: &str, number: u32) {
-        let mut opened = self.0.lock().expect("no holder panics");
+        let mut opened = self.0.lock().expect("lock is not poisoned");
         opened.insert(label.to_owned(), number);
     }
 
     fn infos(&self) -> Vec<proto::DataChannelInfo> {
-        let opened = self.0.lock().expect("no holder panics");
+        let opened = self.0.lock().expect("lock is not poisoned");
         let info = |(label, id): (&String, &u32)| proto::DataChannelInfo {
             label: label.clone(),
             id: *id,
@@ -110,7 +110,7 @@ type Numbered = (u32, Vec<u8>);
 
 impl Sent {
     pub(super) fn add(&self, sequence: u32, bytes: &[u8]) {
-        let mut sent = self.0.lock().expect("no holder panics");
+        let mut sent = self.0.lock().expect("lock is not poisoned");
         sent.push_back((sequence, bytes.to_vec()));
         if sent.len() > SENT_MAX {
             sent.pop_front();
@@ -118,13 +118,13 @@ impl Sent {
     }
 
     pub(super) fn after(&self, sequence: u32) -> Vec<Vec<u8>> {
-        let sent = self.0.lock().expect("no holder panics");
+        let sent = self.0.lock().expect("lock is not poisoned");
         let later = sent.iter().filter(|(number, _)| *number > sequence);
         later.map(|(_, bytes)| bytes.clone()).collect()
     }
 }
 
-/// Whether a node says that it takes clients, as a balancer in front of it would ask.
+/// Returns true if a node passes the HTTP health check that a load balancer would use.
 async fn is_well(url: &str) -> bool {
     let asked = async {
         let address = url.trim_start_matches("http://");
@@ -140,14 +140,14 @@ async fn is_well(url: &str) -> bool {
 }
 
 impl Driver {
-    /// Gets the session back, or says why it is lost.
+    /// Tries to resume on each configured node until one succeeds or the timeout expires.
     pub(super) async fn resume(&mut self) -> Result<()> {
         let begun = Instant::now();
         let mut last = None;
         while begun.elapsed() < RESUME_MAX {
             for url in self.options.resume_at.clone() {
                 if !is_well(&url).await {
-                    last = Some(format!("{url} takes nobody"));
+                    last = Some(format!("{url} fails its health check"));
                     continue;
                 }
                 let asked = signal::reopen(&self.options, &url, &self.sid);
@@ -170,7 +170,7 @@ impl Driver {
         bail!("not resumed within {RESUME_MAX:?}: {last:?}")
     }
 
-    /// Whether a resume has failed: its time is over, and a connection is not up.
+    /// Returns true if a peer connection is still down at the deadline after a resume.
     pub(super) fn is_overdue(&mut self) -> bool {
         if self.up_by.is_none_or(|by| Instant::now() < by) {
             return false;
@@ -200,7 +200,7 @@ impl Driver {
         }
         let channels = self.peers.channels.clone();
         let after = reconnect.last_message_seq;
-        // The channel may not carry anything before the connection is up again.
+        // Retransmit in another task, because sending may block until ICE has reconnected.
         tokio::spawn(async move { channels.send_again(after).await });
         self.resumes.fetch_add(1, Ordering::Relaxed);
         Ok(())

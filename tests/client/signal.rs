@@ -27,7 +27,8 @@ pub(super) async fn open(options: &Options) -> Result<(Socket, Box<proto::JoinRe
     }
 }
 
-/// Asks a node for a session that lost its connection. `Ok(None)`: it is gone, or somebody else's.
+/// Opens a signal connection to resume session `sid`. Returns `None` if the node refuses the
+/// resume.
 pub(super) async fn reopen(
     options: &Options,
     url: &str,
@@ -56,7 +57,7 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    // Signalling comes from where media comes from: a client has one address.
+    // Bind to the media address, so that all of the client's traffic has one source IP.
     if let Ok(own) = options.bind.parse::<SocketAddr>()
         && own.is_ipv4() == server.is_ipv4()
     {

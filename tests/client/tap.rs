@@ -1,11 +1,10 @@
-//! For load: counts a client's media where it arrives and hands on only samples of it.
+//! A packet tap for load tests: counts RTP packets at the socket and decrypts only a sample.
 //!
-//! Sits between the socket and the peer connection, as the runtime that the connection takes its
-//! sockets from. The header of an SRTP packet is in the clear, so that sequence numbers are counted of
-//! every packet; one of [`SAMPLE`] goes on to be decrypted. A subscriber then costs about as much as
-//! its system calls, and a thousand of them do not take more of the machine than what they measure. The
-//! kernel joins datagrams (GRO), which spares the clients' core and no other. Reports and transport-wide
-//! feedback go back as a browser would send them.
+//! The tap wraps the runtime that gives the peer connection its sockets. SRTP headers are not
+//! encrypted, so the tap tracks every sequence number but passes on only one packet in [`SAMPLE`].
+//! A subscriber then costs little more than its system calls. GRO further reduces the load on the
+//! clients' core only. Receiver reports and transport-wide feedback are sent as a browser would
+//! send them.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -34,18 +33,18 @@ use webrtc::runtime::{
 
 use crate::tunnel::Tunnel;
 
-/// One packet of so many is decrypted; the others are counted alone.
+/// One in this many packets is decrypted. The rest are only counted.
 const SAMPLE: u64 = 64;
-/// The first packets of a stream are all decrypted: they open the track.
+/// Number of initial packets of a stream that are all decrypted, so that the track opens.
 const OPENING: u64 = 8;
 
 /// URI of transport-wide sequence numbers.
 pub(super) const TWCC: &str =
     "http://www.ietf.org/id/draft-holmer-rmcat-transport-wide-cc-extensions-01";
-/// Under which a client reports.
+/// Sender SSRC of the client's RTCP packets.
 const OWN_SSRC: u32 = 1;
 
-/// What arrived at all clients that share it.
+/// Receive counters shared by several clients.
 #[derive(Debug, Default)]
 pub struct Tap {
     packets: AtomicU64,
@@ -54,20 +53,20 @@ pub struct Tap {
     reports_often: bool,
 }
 
-/// Readings of a [`Tap`]; differences of two are what happened between them.
+/// A snapshot of the cumulative counters of a [`Tap`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reading {
     /// RTP packets.
     pub packets: u64,
-    /// Bytes of the datagrams that carried them.
+    /// Total size of the RTP datagrams, in bytes.
     pub bytes: u64,
-    /// Sequence numbers that were passed over and have not come since.
+    /// Number of skipped sequence numbers that have not arrived since.
     pub missing: i64,
 }
 
 impl Tap {
-    /// `reports_often`: its clients send five receiver reports a second, not one. The Python SDK sends
-    /// about as many.
+    /// Creates a tap. With `reports_often`, clients send five receiver reports per second instead
+    /// of one, like the Python SDK.
     #[must_use]
     pub fn new(reports_often: bool) -> Self {
         Self {
@@ -91,18 +90,18 @@ impl Tap {
 #[derive(Clone, Copy, Debug, Default)]
 struct Stream {
     packets: u64,
-    /// Highest sequence number, with the times it wrapped.
+    /// Extended highest sequence number (RFC 3550 §6.4.1).
     highest: u32,
 }
 
-/// What one client receives, and the feedback that it owes for it.
+/// One client's receive statistics, from which its RTCP feedback is built.
 #[derive(Debug)]
 pub(super) struct Streams {
     tap: Arc<Tap>,
     epoch: Instant,
     /// Id of the transport-wide sequence number, once negotiated; 0: none.
     twcc: AtomicU8,
-    /// Shared by the socket's task and the one that reports.
+    /// Shared by the socket task and the feedback task.
     received: Mutex<Received>,
 }
 
@@ -128,7 +127,7 @@ impl Streams {
         })
     }
 
-    /// Notes what the server's offer says of transport-wide sequence numbers.
+    /// Reads the transport-wide sequence number's extension id from the server's offer.
     pub(super) fn offered(&self, sdp: &str) {
         let ids = sdp
             .lines()
@@ -140,13 +139,13 @@ impl Streams {
         }
     }
 
-    /// Counts a datagram; whether the connection is to see it.
+    /// Counts a datagram. Returns true if the peer connection should receive it.
     fn passes(&self, datagram: &[u8]) -> bool {
         let Some(&[first, second, s0, s1, _, _, _, _, r0, r1, r2, r3]) = datagram.first_chunk()
         else {
             return true;
         };
-        // RFC 7983 §7 and RFC 5761 §4: neither STUN nor DTLS, and not RTCP.
+        // Always pass STUN, DTLS and RTCP (RFC 7983 §7, RFC 5761 §4).
         if !(128..=191).contains(&first) || (192..=223).contains(&second) {
             return true;
         }
@@ -187,7 +186,7 @@ impl Streams {
         Some(u16::from_be_bytes(*value.first_chunk()?))
     }
 
-    /// Transport-wide feedback on what arrived since the last, if the server counts its packets.
+    /// Builds transport-wide feedback for the packets received since the last call.
     pub(super) fn feedback(&self, ssrc: u32) -> Vec<Box<dyn RtcpPacket>> {
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
         let mut packets: Vec<Box<dyn RtcpPacket>> = vec![];
@@ -203,7 +202,7 @@ impl Streams {
         packets
     }
 
-    /// Receiver reports come with one feedback of so many.
+    /// Returns the number of feedback intervals between receiver reports.
     pub(super) fn feedbacks_per_report(&self) -> usize {
         if self.tap.reports_often { 2 } else { 10 }
     }
@@ -224,7 +223,7 @@ impl Streams {
     }
 }
 
-/// A runtime whose sockets count or tunnel; in all else the one it wraps.
+/// A runtime wrapper whose UDP sockets count packets or tunnel them over TCP.
 #[derive(Debug)]
 pub(super) struct Tapped {
     pub(super) inner: Arc<dyn Runtime>,
@@ -326,8 +325,8 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-/// Keeps some of the datagrams that the kernel joined: all have `stride` bytes, the last may have fewer.
-/// Returns the bytes kept, which lie at the front.
+/// Filters a GRO batch in place and returns its new length. Each datagram has `stride` bytes, but
+/// the last may be shorter.
 fn retain(
     buffer: &mut [u8],
     len: usize,
@@ -367,14 +366,14 @@ mod tests {
         }
         let reading = tap.read();
         assert_eq!((reading.packets, reading.bytes), (5, 100));
-        // 65,535 is the one that never came.
+        // Only sequence number 65,535 is missing.
         assert_eq!(reading.missing, 1);
         let received = streams.received.lock().expect("one thread");
         assert_eq!(received.streams[&7].highest, 65_538);
     }
 
     #[test]
-    fn control_passes_and_media_is_sampled() {
+    fn tap_passes_control_packets_and_samples_rtp() {
         let streams = Streams::new(Arc::default());
         assert!(streams.passes(&[0, 1, 0, 0]), "STUN");
         assert!(streams.passes(&[22; 60]), "DTLS");
@@ -390,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_datagrams_are_told_apart() {
+    fn retain_filters_datagrams_within_a_gro_batch() {
         let mut buffer = *b"aabbccddxx";
         let kept = retain(&mut buffer, 7, 2, |datagram| datagram != b"bb");
         assert_eq!(&buffer[..kept], b"aaccd");
@@ -398,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_that_are_numbered_are_reported() {
+    fn transport_wide_feedback_reports_each_packet_once() {
         let streams = Streams::new(Arc::default());
         streams.offered(&format!("v=0\r\na=extmap:2 urn:x\r\na=extmap:5 {TWCC}\r\n"));
         for number in 0..20_u16 {

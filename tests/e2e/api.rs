@@ -1,5 +1,5 @@
-//! The server API and the signalling port as SDKs and tools use them: calls that are repeated elsewhere, long
-//! tokens, connections that only publish, and two development nodes side by side.
+//! Tests of the server API and the signalling port: retries on other nodes, large tokens,
+//! publish-only connections and concurrent development nodes.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -15,7 +15,7 @@ use testkit::client::{Client, Options};
 use testkit::cluster::{Cluster, binary, free_tcp, wait};
 use testkit::{room_service, token};
 
-/// With two cores for everything, tests included, a step may be late by this much.
+/// Timeout for each step, long enough for a loaded two-core machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 const ROOM: &str = "api";
 /// `SignalRequest { leave }`.
@@ -24,7 +24,7 @@ const LEAVE: [u8; 2] = [0x42, 0x00];
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
 
-/// Status and body of a call, under an id that names all attempts of it; empty: none.
+/// Calls `RoomService` and returns status and body. `id` is the idempotency key, or empty for none.
 fn call(url: &str, id: &str, method: &str, body: &Value) -> Result<(u16, Value)> {
     let grants = json!({ "roomCreate": true, "roomList": true, "roomAdmin": true, "room": ROOM });
     let mut answer = room_service::agent()
@@ -42,7 +42,7 @@ fn call(url: &str, id: &str, method: &str, body: &Value) -> Result<(u16, Value)>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeated_call_applies_once_over_three_nodes() -> Result<()> {
+async fn api_call_retried_on_other_nodes_applies_once() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url.clone()).collect();
     let room = json!({ "room": ROOM });
@@ -87,7 +87,7 @@ async fn a_repeated_call_applies_once_over_three_nodes() -> Result<()> {
     ensure!(heard == [vec![0, 0, 0], vec![4, 16, 65]], "heard {heard:?}");
     listener.leave().await;
 
-    // The caller does not know what became of its call, and asks another node.
+    // Retry on another node, as a caller would that lost the response.
     let (status, answer) = call(&urls[0], "delete", "DeleteRoom", &room)?;
     ensure!((status, &answer) == (200, &json!({})), "{answer}");
     cluster.node(1).kill()?;
@@ -101,7 +101,7 @@ async fn a_repeated_call_applies_once_over_three_nodes() -> Result<()> {
     cluster.stop()
 }
 
-/// A token whose holder has so many bytes of metadata.
+/// Returns a join token with `bytes` bytes of participant metadata.
 fn large_token(bytes: usize) -> Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let claims = json!({
@@ -112,7 +112,7 @@ fn large_token(bytes: usize) -> Result<String> {
     Ok(jsonwebtoken::encode(&Header::default(), &claims, &key)?)
 }
 
-/// Sends a request as it is and returns the answer's headers.
+/// Sends a raw HTTP request and returns the response headers.
 fn ask(address: &str, request: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(PATIENCE))?;
@@ -120,7 +120,7 @@ fn ask(address: &str, request: &str) -> Result<String> {
     read_headers(&mut stream)
 }
 
-/// Reads byte by byte, so that what follows is still there.
+/// Reads HTTP headers byte by byte, so that the rest of the stream stays unread.
 fn read_headers(stream: &mut TcpStream) -> Result<String> {
     let mut headers = Vec::new();
     while !headers.ends_with(b"\r\n\r\n") {
@@ -131,7 +131,7 @@ fn read_headers(stream: &mut TcpStream) -> Result<String> {
     Ok(String::from_utf8_lossy(&headers).into_owned())
 }
 
-/// A client that offers compression, as browsers do, says farewell with it.
+/// Negotiates `permessage-deflate` and checks that a compressed leave request is processed.
 fn a_compressed_message_is_understood(address: &str, url: &str) -> Result<()> {
     let token = token::join(ROOM, "compressed", &json!({}));
     let mut stream = TcpStream::connect(address)?;
@@ -144,7 +144,7 @@ fn a_compressed_message_is_understood(address: &str, url: &str) -> Result<()> {
     let answer = read_headers(&mut stream)?.to_ascii_lowercase();
     let agreed = "sec-websocket-extensions: permessage-deflate;";
     ensure!(answer.contains(agreed), "{answer}");
-    // In a deflate block without compression, and the first byte of an empty one.
+    // A stored deflate block, followed by the first byte of an empty block.
     let block = [0, 2, 0, !2, !0, LEAVE[0], LEAVE[1], 0];
     stream.write_all(&[0xc2, 0x80 | block.len() as u8, 0, 0, 0, 0])?;
     stream.write_all(&block)?;
@@ -160,7 +160,7 @@ fn wait_until_gone(url: &str, identity: &str) -> Result<()> {
     })
 }
 
-/// The node takes the client's answer to "resume" for what it is, although it has let the connection go by then.
+/// Checks that the node still processes a leave request after it has asked the client to resume.
 fn a_client_that_is_to_resume_may_leave(address: &str, url: &str) -> Result<()> {
     let token = token::join(ROOM, "tired", &json!({}));
     let mut stream = TcpStream::connect(address)?;
@@ -186,7 +186,7 @@ fn a_client_that_is_to_resume_may_leave(address: &str, url: &str) -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_signalling_port_is_livekits() -> Result<()> {
+async fn signalling_port_handles_large_tokens_compression_cors_and_publish_only_joins() -> Result<()> {
     let mut cluster = Cluster::start(1)?;
     let address = cluster.node(1).client_address().to_owned();
     let url = cluster.node(1).url.clone();
@@ -229,7 +229,7 @@ async fn the_signalling_port_is_livekits() -> Result<()> {
         "{answer}"
     );
 
-    // A connection that only publishes stands beside its owner's.
+    // A publish-only connection coexists with the main connection of the same identity.
     let owner = token::join(ROOM, "alice", &json!({}));
     let alice = Client::connect(Options::new(&url, owner.clone())).await?;
     let camera = Client::connect(Options::new(&url, format!("{owner}&publish=camera"))).await?;
@@ -251,7 +251,7 @@ async fn the_signalling_port_is_livekits() -> Result<()> {
     cluster.stop()
 }
 
-/// A process that ends with its value.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -299,7 +299,7 @@ fn two_development_nodes_run_side_by_side() -> Result<()> {
         TcpStream::connect((Ipv4Addr::LOCALHOST, port))
             .with_context(|| format!("nothing listens on port {port}"))?;
     }
-    ensure!(data.is_dir(), "the data is not where the file says");
+    ensure!(data.is_dir(), "the configured data folder is missing");
     drop((by_file, by_environment));
     Ok(())
 }

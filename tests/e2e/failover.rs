@@ -1,5 +1,5 @@
-//! SIGKILL of a node that serves somebody: the log has a verdict and a new home for everybody it
-//! served, nobody leaves, and changes go on. Once with a follower, once with the leader.
+//! Tests of killed, frozen and draining nodes. Their participants get new homes without leaving the
+//! room, and the cluster keeps accepting writes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -12,7 +12,7 @@ use testkit::cluster::{Cluster, Place, free_tcp, wait};
 use testkit::room_service::agent;
 use testkit::token;
 
-/// With two cores for everything, tests included, a step may be late by this much.
+/// Timeout for each step, long enough for a loaded two-core machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 async fn connect(cluster: &mut Cluster, node: u64, identity: &str) -> Result<Client> {
@@ -39,7 +39,7 @@ fn now_ms() -> u64 {
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
 }
 
-/// Kills `victim` and follows what comes of it.
+/// Kills `victim`, checks the takeover of its participants, and restarts it.
 async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     let others: Vec<u64> = (1..=3).filter(|id| *id != victim).collect();
     let served = format!("at-{victim}-{what}");
@@ -58,10 +58,10 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     let killed = Instant::now();
     let killed_ms = now_ms();
     cluster.node(victim).kill()?;
-    // Changes go on: a join needs a leader.
+    // A successful join proves that the cluster still commits writes.
     let joined = connect(cluster, others[1], &format!("new-{what}")).await?;
     let joined_after = killed.elapsed();
-    wait(PATIENCE, "the lost node's people have new homes", || {
+    wait(PATIENCE, "the lost node's participants have new homes", || {
         Ok(takeovers(cluster, &others)?.len() > known)
     })?;
     let all = takeovers(cluster, &others)?;
@@ -82,7 +82,7 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     let after = participants(cluster)?;
     for (identity, sid, home) in &before {
         let present = after.iter().find(|(other, ..)| other == identity);
-        let (_, sid_after, home_after) = present.context("nobody leaves")?;
+        let (_, sid_after, home_after) = present.context("a participant left")?;
         ensure!(sid == sid_after, "{identity} has another sid");
         ensure!(
             *home_after != victim,
@@ -90,18 +90,18 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
         );
         ensure!(
             *home == victim || home == home_after,
-            "{identity} moved for nothing"
+            "{identity} moved although its home is alive"
         );
     }
     let states = states(cluster, others[0])?;
     ensure!(states.get(&victim) == Some(&json!("lost")), "{states:?}");
 
-    // Nobody was told that anybody left.
+    // The client on the surviving node must not have seen any participant leave.
     while let Ok(message) = told.try_recv() {
         if let proto::signal_response::Message::Update(update) = &*message {
             let gone = proto::participant_info::State::Disconnected as i32;
             let left = update.participants.iter().find(|info| info.state == gone);
-            ensure!(left.is_none(), "{left:?} was said to have left");
+            ensure!(left.is_none(), "{left:?} was reported as disconnected");
         }
     }
     drop(lost);
@@ -128,7 +128,7 @@ fn await_all_serving(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// What the living nodes know of takeovers, those of the one that knows most.
+/// Returns the most complete takeover history among `nodes`.
 fn takeovers(cluster: &Cluster, nodes: &[u64]) -> Result<Vec<Value>> {
     let mut best: Vec<Value> = Vec::new();
     for node in nodes {
@@ -147,7 +147,7 @@ fn takeovers(cluster: &Cluster, nodes: &[u64]) -> Result<Vec<Value>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_leaves_when_a_node_dies() -> Result<()> {
+async fn participants_stay_in_the_room_when_their_node_is_killed() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let follower = (1..=3).find(|id| *id != leader).context("three nodes")?;
@@ -158,7 +158,7 @@ async fn nobody_leaves_when_a_node_dies() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_node_is_handed_over_and_comes_back() -> Result<()> {
+async fn frozen_node_is_taken_over_and_serves_again_after_sigcont() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let victim = (1..=3).find(|id| *id != leader).context("three nodes")?;
@@ -169,7 +169,7 @@ async fn a_frozen_node_is_handed_over_and_comes_back() -> Result<()> {
 
     let stopped_ms = now_ms();
     cluster.node(victim).freeze()?;
-    wait(PATIENCE, "the frozen node's people have new homes", || {
+    wait(PATIENCE, "the frozen node's participants have new homes", || {
         Ok(!takeovers(&cluster, &others)?.is_empty())
     })?;
     let all = takeovers(&cluster, &others)?;
@@ -192,13 +192,13 @@ async fn a_frozen_node_is_handed_over_and_comes_back() -> Result<()> {
     cluster.node(victim).thaw()?;
     await_all_serving(&cluster)?;
     let log = cluster.node(victim).log();
-    ensure!(log.contains("the lease has lapsed"), "it fenced itself");
+    ensure!(log.contains("the lease has lapsed"), "the node did not fence itself");
     drop(frozen);
     witness.leave().await;
     cluster.stop()
 }
 
-/// How node `at` continued each session that it took over, oldest first.
+/// Returns the mode of each takeover by node `at`, oldest first.
 fn adoptions(cluster: &Cluster, at: u64) -> Result<Vec<String>> {
     let all = takeovers(cluster, &[at])?;
     let hows = all.iter().filter_map(|one| one["adoption"].as_str());
@@ -239,7 +239,7 @@ async fn a_proxy_offer_from_before_the_last_home_is_not_used() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let (first, second) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    // The leader takes no participants, so the first home proxies for the second.
+    // Drain the leader, so that the participant can only move from `first` to `second`.
     cluster.admin(&["drain-node", &leader.to_string()])?;
     let client = connect_resuming(&mut cluster, first, second).await?;
 
@@ -258,7 +258,7 @@ async fn a_proxy_offer_from_before_the_last_home_is_not_used() -> Result<()> {
     cluster.node(second).kill()?;
     cluster.node(second).start()?;
     cluster.wait_until_answers(second)?;
-    // The new process has no record of the adoption before.
+    // The restarted process has an empty takeover history, so any entry is new.
     wait(PATIENCE, "the second home claims the session again", || {
         Ok(!adoptions(&cluster, second)?.is_empty())
     })?;
@@ -269,7 +269,7 @@ async fn a_proxy_offer_from_before_the_last_home_is_not_used() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_region_finds_a_frozen_node_and_stops_resting_for_a_participant() -> Result<()> {
+async fn idle_region_detects_a_frozen_node_and_leaves_idle_mode_on_join() -> Result<()> {
     let places = [1, 2, 3].map(|node| Place {
         address: [127, 0, 0, node].into(),
         ..Place::here()
@@ -297,7 +297,7 @@ async fn an_idle_region_finds_a_frozen_node_and_stops_resting_for_a_participant(
 
     let client = connect(&mut cluster, 1, "first").await?;
     ensure!(!is_idle(1)?, "node 1 serves a participant");
-    wait(PATIENCE, "node 2 knows of it", || Ok(!is_idle(2)?))?;
+    wait(PATIENCE, "node 2 leaves idle mode", || Ok(!is_idle(2)?))?;
     client.leave().await;
     wait(PATIENCE, "an empty room does not count", all_idle)?;
     cluster.stop()

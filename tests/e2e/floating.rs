@@ -1,5 +1,5 @@
-//! A node dies and its address moves to another: its clients' media goes on both ways although they ask
-//! for nothing, and the address goes back to its owner.
+//! Tests floating IP takeover. Media continues in both directions without a client resume, and the
+//! IP later returns to its owner.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use testkit::token;
 use tokio::task::JoinHandle;
 
 const ROOM: &str = "floating";
-/// With two cores for everything, tests included, a step may be late by this much.
+/// Timeout for each step, long enough for a loaded two-core machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 fn cluster() -> Result<Cluster> {
@@ -37,7 +37,7 @@ async fn join(cluster: &Cluster, node: u64, identity: &str) -> Result<Client> {
     .await
 }
 
-/// Sends sound until it is dropped.
+/// Publishes an audio track and returns the task that sends its packets.
 async fn talk(client: &Client) -> Result<JoinHandle<()>> {
     let (_, sender) = client.publish("tone", "audio/opus").await?;
     Ok(tokio::spawn(async move {
@@ -63,7 +63,7 @@ async fn next(client: &mut Client) -> Result<Packet> {
         .context("the session ended")
 }
 
-/// Packets until one has arrived that was sent `span` after `since`.
+/// Collects packets until one arrives later than `since + span`.
 async fn hear(client: &mut Client, since: Instant, span: Duration) -> Result<Vec<Packet>> {
     let mut heard = Vec::new();
     loop {
@@ -76,7 +76,7 @@ async fn hear(client: &mut Client, since: Instant, span: Duration) -> Result<Vec
     }
 }
 
-/// Longest silence between packets that arrived after `since`, or from then to the first.
+/// Returns the longest interval without a packet after `since`.
 fn gap(packets: &[Packet], since: Instant) -> Duration {
     let times = packets
         .iter()
@@ -96,7 +96,7 @@ fn home(cluster: &Cluster, identity: &str) -> Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn media_goes_on_without_a_word_to_the_client() -> Result<()> {
+async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<()> {
     let mut cluster = cluster()?;
     let leader = cluster.leader()?;
     let victim = (1..=3).find(|id| *id != leader).context("three nodes")?;
@@ -112,40 +112,40 @@ async fn media_goes_on_without_a_word_to_the_client() -> Result<()> {
     }
 
     for round in 0..2 {
-        // First her node, then the one that has taken its place.
+        // Kill Alice's original home in the first round, and her new home in the second.
         let dying = home(&cluster, "alice")?;
         ensure!(round == 1 || dying == victim);
         if dying == other {
-            // Bob would have to notice as well: once is enough then.
+            // Alice has moved to Bob's node. Skip this round, because it would interrupt Bob too.
             break;
         }
         let killed = Instant::now();
         cluster.node(dying).kill()?;
         let span = Duration::from_secs(3);
         let (down, up) = tokio::join!(hear(&mut alice, killed, span), hear(&mut bob, killed, span));
-        let (down, up) = (down.context("to her")?, up.context("from her")?);
+        let (down, up) = (down.context("media to alice")?, up.context("media from alice")?);
         eprintln!(
             "round {round}: to the dead node's client {:?}, from it {:?}",
             gap(&down, killed),
             gap(&up, killed)
         );
         let sources: std::collections::BTreeSet<u32> = down.iter().map(|p| p.ssrc).collect();
-        ensure!(sources.len() == 1, "she knows of one source: {sources:?}");
+        ensure!(sources.len() == 1, "expected one SSRC: {sources:?}");
         let home = home(&cluster, "alice")?;
-        ensure!(home != dying, "another node serves her");
+        ensure!(home != dying, "alice has no new home");
         let log = cluster.nodes[usize::try_from(home)? - 1].log();
         ensure!(
             log.contains("session restored on a floating IP"),
-            "node {home} did not go on"
+            "node {home} did not restore the session"
         );
         cluster.node(dying).start()?;
         cluster.wait_until_answers(dying)?;
         let began = Instant::now();
-        // Until whoever is next has what it needs: checkpoints come twice a second.
+        // Wait for the next standby to get a checkpoint. Checkpoints are sent twice a second.
         hear(&mut alice, began, Duration::from_millis(1500)).await?;
     }
 
-    // Her client never comes, so she leaves in the end, and the owners get their addresses back.
+    // Alice never resumes, so her session times out and the floating IPs return to their owners.
     drop(alice);
     let limit = Duration::from_secs(60);
     wait(limit, "every node has its own address", || {

@@ -1,4 +1,4 @@
-//! SIGKILL of the Raft leader: media between the other nodes does not notice.
+//! Tests that killing the Raft leader does not interrupt media between the other nodes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,8 +11,8 @@ use testkit::client::{Client, Options};
 use testkit::cluster::Cluster;
 use testkit::token;
 
-/// How long the machine kept a thread from running that wanted to each 5 ms: what no forwarding can
-/// make up for on a machine that has other things to do.
+/// Measures the worst scheduling delay of a thread that wakes every 5 ms. The test does not
+/// attribute that delay to the server.
 struct Stalls {
     worst: Arc<Mutex<Duration>>,
     over: Arc<AtomicBool>,
@@ -42,7 +42,7 @@ impl Stalls {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn media_between_the_others_goes_on_when_the_leader_dies() -> Result<()> {
+async fn media_between_followers_continues_when_the_leader_dies() -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     let leader = cluster.leader()?;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -111,13 +111,13 @@ async fn media_between_the_others_goes_on_when_the_leader_dies() -> Result<()> {
          {lost} breaks in the sequence"
     );
     ensure!(lost == 0, "{lost} breaks in the sequence");
-    // Sender, two nodes and receiver may each be kept waiting once.
+    // The sender, both nodes and the receiver may each be descheduled once.
     ensure!(
         gap < Duration::from_millis(50) + stall * 4,
         "media stopped for {gap:?}, the machine for at most {stall:?}"
     );
 
-    // A new leader serves: the room takes somebody new.
+    // A successful join proves that there is a new leader.
     let late = connect(url(&mut cluster, others[0]), "late").await?;
     ensure!(
         late.join.other_participants.len() == 2,

@@ -1,4 +1,4 @@
-//! Rooms that span nodes, from outside: real processes, the test client, one file per subject.
+//! End-to-end tests with real server processes and the test client, one file per subject.
 
 mod api;
 mod blobs;

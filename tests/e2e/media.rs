@@ -44,7 +44,7 @@ async fn every_audio_packet_crosses_nodes_once_and_in_order() -> Result<()> {
 
     let sending = tokio::spawn(async move {
         let mut tick = tokio::time::interval(Duration::from_millis(20));
-        // The last ones only show that an earlier one is missing: what follows nothing is not missed.
+        // Send 20 extra packets, because a loss is only detected when a later packet arrives.
         for count in 0_u32..420 {
             tick.tick().await;
             let payload = Bytes::from([&[0xf8][..], &count.to_be_bytes()].concat());
@@ -118,7 +118,7 @@ async fn reliable_messages_arrive_once_in_order_on_every_node() -> Result<()> {
             ensure!(message.reliable, "over the reliable channel");
             ensure!(
                 message.packet.participant_identity == "one",
-                "it says who sent it"
+                "wrong sender identity"
             );
             let said = message.user().context("a user packet")?;
             counts.push(u32::from_be_bytes(said[..4].try_into()?));

@@ -1,4 +1,4 @@
-//! Rooms over regions, the server API across them, and what operators do with regions.
+//! Tests of multi-region rooms, the server API across regions, and region administration.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn place(region: &'static str) -> Place {
     }
 }
 
-/// One node for each name.
+/// Starts one node for each entry of `regions`.
 fn start(regions: &[&'static str]) -> Result<Cluster> {
     let places: Vec<_> = regions.iter().copied().map(place).collect();
     Cluster::start_at(
@@ -66,7 +66,7 @@ async fn told(responses: &mut Responses, what: &str, is_it: impl Fn(&Told) -> bo
     };
     timeout(PATIENCE, found)
         .await
-        .with_context(|| format!("not told: {what}"))?
+        .with_context(|| format!("missing signal response: {what}"))?
 }
 
 async fn dismissed(responses: &mut Responses, reason: proto::DisconnectReason) -> Result<()> {
@@ -94,7 +94,7 @@ pub(crate) async fn hears(listener: &mut Client, sender: &Sender, mark: u8) -> R
     bail!("no packet with mark {mark} arrived")
 }
 
-/// Returns the number of the next message, which must have this text.
+/// Checks that the next data message contains `text`, and returns its sequence number.
 async fn reads(reader: &mut Client, text: &[u8]) -> Result<u32> {
     let message = timeout(PATIENCE, reader.messages.recv())
         .await?
@@ -104,7 +104,7 @@ async fn reads(reader: &mut Client, text: &[u8]) -> Result<u32> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_room_works_across_regions_as_within_one() -> Result<()> {
+async fn media_data_and_server_api_work_across_regions() -> Result<()> {
     let mut cluster = start(&["fra", "nyc", "nyc", "nyc", "sin"])?;
     let token = token::join(ROOM, "anna", &json!({}));
     let anna = Client::connect(Options::new(&cluster.nodes[0].url, token.clone())).await?;
@@ -197,7 +197,7 @@ async fn a_room_works_across_regions_as_within_one() -> Result<()> {
         Client::connect(Options::new(&cluster.nodes[nyc - 1].url, token.clone())).await,
         "401",
     )?;
-    // A newer token lets her in again. The revoked one cannot resume that session at any node.
+    // Anna can join with a newer token. The revoked token cannot resume that session on any node.
     let back = async {
         loop {
             match join(&cluster, 1, "anna").await {
@@ -221,7 +221,7 @@ async fn a_room_works_across_regions_as_within_one() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joins_in_three_regions_at_once_get_exactly_the_seats_of_the_room() -> Result<()> {
+async fn concurrent_joins_in_three_regions_respect_max_participants() -> Result<()> {
     let cluster = start(&["fra", "nyc", "sin"])?;
     api(
         &cluster,
@@ -251,7 +251,7 @@ async fn joins_in_three_regions_at_once_get_exactly_the_seats_of_the_room() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_join_after_the_loss_of_a_region_gets_the_old_sids() -> Result<()> {
+async fn rejoin_after_region_loss_keeps_participant_and_track_sids() -> Result<()> {
     let mut cluster = start(&["fra", "nyc", "sin"])?;
     let mut witness = join(&cluster, 1, "witness").await?;
     let mut responses = witness.responses();
@@ -294,7 +294,7 @@ async fn a_new_join_after_the_loss_of_a_region_gets_the_old_sids() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_join_after_a_restart_of_the_only_region_gets_the_old_sid() -> Result<()> {
+async fn rejoin_after_single_region_restart_keeps_the_sid() -> Result<()> {
     let mut cluster = Cluster::start(1)?;
     let sid = |client: Client| client.join.participant.map(|own| own.sid);
     let before = join(&cluster, 1, "anna").await?;
@@ -309,7 +309,7 @@ async fn a_new_join_after_a_restart_of_the_only_region_gets_the_old_sid() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_by_the_api_survives_a_resume_in_another_region_at_that_moment() -> Result<()> {
+async fn api_update_survives_a_concurrent_resume_in_another_region() -> Result<()> {
     let cluster = start(&["fra", "nyc", "sin"])?;
     let _anna = join(&cluster, 1, "anna").await?;
     let token = token::join(ROOM, "anna", &json!({}));
@@ -320,7 +320,8 @@ async fn a_change_by_the_api_survives_a_resume_in_another_region_at_that_moment(
         );
         let resume = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(round as u64 / 3)).await;
-            // This client expects a join's answer.
+            // `Client::connect` expects a join response, so a successful resume appears as this
+            // error.
             refused(Client::connect(resume).await, "Some(Reconnect(")
         });
         let change = json!({ "identity": "anna", "metadata": round.to_string() });
@@ -347,7 +348,7 @@ async fn a_change_by_the_api_survives_a_resume_in_another_region_at_that_moment(
     Ok(())
 }
 
-/// The regions that a node names for a client, nearest first.
+/// Returns the regions that a node recommends to a client, nearest first.
 fn named(cluster: &Cluster, node: usize, path: &str) -> Result<Vec<Value>> {
     let request = agent().get(format!("{}{path}", cluster.nodes[node - 1].url));
     let request = request.header(
@@ -431,7 +432,7 @@ fn an_operator_adds_fails_returns_and_removes_a_region() -> Result<()> {
         "belongs to region `nyc`",
     )?;
 
-    // The data centre is built again, and then its old node starts once more.
+    // Replace the region, then restart its old node.
     region(&["fail", "nyc"])?;
     region(&["remove", "nyc"])?;
     let new = cluster.add(place("nyc"), &nyc)?;

@@ -1,4 +1,4 @@
-//! Nodes with more than one media thread: rooms on each of them, across nodes.
+//! Tests relaying between nodes that have several shards (media threads).
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ async fn join(cluster: &Cluster, node: usize, room: &str, identity: &str) -> Res
     Client::connect(Options::new(&cluster.nodes[node - 1].url, token)).await
 }
 
-/// A room's name that belongs on a shard, by the rule that every node follows.
+/// Returns a room name that hashes to `shard`.
 fn room_on(shard: u64) -> String {
     (0..)
         .map(|number| format!("room-{number}"))
         .find(|name| fnv1a(name.as_bytes()) % u64::from(SHARDS) == shard)
-        .expect("names do not end")
+        .expect("the range is unbounded")
 }
 
 /// UDP ports in an offer's candidates.
@@ -39,7 +39,7 @@ fn candidate_ports(sdp: &str) -> Vec<u16> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rooms_of_every_shard_cross_nodes() -> Result<()> {
+async fn media_is_relayed_between_nodes_on_every_shard() -> Result<()> {
     let cluster = Cluster::start_at(
         &[Place::here(), Place::here()],
         &json!({ "rtc": { "shards": SHARDS } }),
@@ -84,7 +84,7 @@ async fn rooms_of_every_shard_cross_nodes() -> Result<()> {
         }
         calls.push((room, one, two, sending));
     }
-    // All calls at once: each room has its own relay, and packets flow in the first one still.
+    // With all rooms active, each must have one relay and still deliver packets.
     for (room, one, mut two, sending) in calls {
         let routes = cluster.admin(&["routes", &room])?;
         let routes = routes["routes"].as_array().context("routes are listed")?;

@@ -1,7 +1,7 @@
-//! One function per parser and per stateful core that reads bytes of others: none may panic.
+//! Fuzz targets for every parser and state machine that handles external input. None may panic.
 //!
-//! `cargo fuzz` drives them (`tests/fuzz/fuzz_targets`); `tests/corpus.rs` replays the corpus and
-//! random mutations of it with plain stable Rust.
+//! `cargo fuzz` runs them through `tests/fuzz/fuzz_targets`. `tests/corpus.rs` replays the corpus
+//! and random mutations on stable Rust.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -40,7 +40,7 @@ mod turn;
 /// A target: name and function.
 pub(crate) type Target = (&'static str, fn(&[u8]));
 
-/// All of them; the corpus has a folder for each.
+/// All fuzz targets. Each has a folder in the corpus.
 pub(crate) const TARGETS: &[Target] = &[
     ("signal_binary", signal_binary),
     ("signal_text", signal_text),
@@ -121,19 +121,19 @@ fn data_packet(bytes: &[u8]) {
     let seen = data::inspect(bytes);
     let with = data::Rewrite {
         lossy: false,
-        identity: "somebody",
+        identity: "sender",
         sid: "PA_x",
         sequence: 7,
         destinations: &[Identity::from("other")],
     };
     let written = data::rewrite(bytes, &with);
-    // What cannot be read is not passed on.
+    // The server does not forward packets that fail to parse.
     let Ok(seen) = seen else {
         return;
     };
-    let written = written.expect("what can be read can be written");
-    let again = data::inspect(&written).expect("what we wrote can be read");
-    assert_eq!(again.participant_identity, "somebody");
+    let written = written.expect("a parsed packet can be rewritten");
+    let again = data::inspect(&written).expect("encoded output decodes");
+    assert_eq!(again.participant_identity, "sender");
     assert_eq!(again.sequence, 7);
     assert_eq!(again.destinations, with.destinations);
     assert_eq!(again.content, seen.content);
@@ -186,7 +186,7 @@ fn log_entry(bytes: &[u8]) {
     if let Ok(entry) = encoding::decode_entry(bytes) {
         let written = encoding::encode_entry(&entry);
         assert_eq!(
-            encoding::decode_entry(&written).expect("what we wrote can be read"),
+            encoding::decode_entry(&written).expect("encoded output decodes"),
             entry
         );
         let mut state = flotilla_model::State::default();
@@ -223,18 +223,18 @@ fn engine(now: Instant) -> Engine {
     Engine::new(now, config)
 }
 
-/// What one node tells another of a connection's transport, and a connection made from it.
+/// Round-trips a transport snapshot and restores a connection from it.
 fn transport_snapshot(bytes: &[u8]) {
     let Ok(snapshot) = decode::<ConnectionSnapshot>(bytes) else {
         return;
     };
     let written = encode(&snapshot);
-    let again = decode::<ConnectionSnapshot>(&written).expect("what we wrote can be read");
+    let again = decode::<ConnectionSnapshot>(&written).expect("encoded output decodes");
     assert!(again == snapshot);
     continue_peer(PeerRole::Single, Some(snapshot.transport), None);
 }
 
-/// A client's former offer and answer, with a zero byte between, as continued by another node.
+/// Restores a connection from a client's previous offer and answer, separated by a zero byte.
 fn restore(bytes: &[u8]) {
     let mut texts = bytes
         .splitn(2, |byte| *byte == 0)
@@ -295,8 +295,8 @@ fn continue_peer(
     }
 }
 
-/// A whole engine on a virtual clock; the input is a list of datagrams, each after its length byte
-/// pair, with a pause after it.
+/// Feeds datagrams to an engine on a virtual clock. Each input record has a 16-bit length, a delay
+/// in milliseconds and the datagram.
 fn datagrams(bytes: &[u8]) {
     let start = Instant::now();
     let mut now = start;

@@ -1,4 +1,4 @@
-//! What nodes cost while nobody uses them: three of a build, on loopback.
+//! Measures the CPU time and memory of an idle three-node cluster on loopback.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::network::{CLIENT_CORE, SERVER_CORE};
 use crate::sealing::Sealing;
 use crate::table::{Row, Table, Unit};
 
-/// Until leaders are chosen and what starting took has been given back.
+/// Warm-up time for leader election and for releasing startup memory.
 const SETTLED: Duration = Duration::from_secs(12);
-/// Figures into which the measured time is divided.
+/// Number of samples into which the measurement is divided.
 const WINDOWS: u32 = 5;
 
-/// Runs three nodes of each build side by side, so that a shared machine is as fast for one as for the other, and
-/// adds their memory and their mean processor time to the table.
+/// Adds each build's idle memory and CPU usage to the table. The builds run concurrently, so that
+/// machine load affects them equally.
 pub(crate) fn measure(
     table: &mut Table,
     builds: &[(&'static str, &Path)],
@@ -34,7 +34,8 @@ pub(crate) fn measure(
     };
     let clusters: Vec<Cluster> = builds.iter().map(start).collect::<Result<_>>()?;
     std::thread::sleep(SETTLED);
-    // Beside a call the cores do not rest. One that does takes longer for the same work when it wakes up.
+    // Keep both cores busy, as a call would. A core that wakes from sleep runs the same work more
+    // slowly.
     let busy = [Sealing::start(SERVER_CORE)?, Sealing::start(CLIENT_CORE)?];
     for _ in 0..WINDOWS {
         let before: Vec<u64> = clusters.iter().map(spent).collect::<Result<_>>()?;

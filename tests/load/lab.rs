@@ -1,5 +1,5 @@
-//! The laboratory of `bench-forward`: starts a server and its clients, reads the server's CPU time
-//! while the clients measure, and prints what came of it.
+//! The controller of `bench-forward`: starts servers and clients, samples the servers' CPU time,
+//! and prints the results.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
@@ -25,14 +25,14 @@ const UDP_PORT: u16 = 7882;
 pub(crate) const TCP_PORT: u16 = 7881;
 pub(crate) const TLS_PORT: u16 = 443;
 pub(crate) const DOMAIN: &str = "turn.flotilla.test";
-/// This build.
+/// Label of this build in the results.
 pub(crate) const OURS: &str = "flotilla";
-/// The build it is compared with.
+/// Label of the baseline build in the results.
 pub(crate) const BEFORE: &str = "before";
-/// The other server.
+/// Label of LiveKit's server in the results.
 pub(crate) const LIVEKIT: &str = "livekit";
 
-/// A server under measurement; ends with its value.
+/// A server process under measurement, killed on drop.
 struct Server {
     process: Child,
 }
@@ -74,11 +74,12 @@ struct Kind {
     name: &'static str,
     binary: PathBuf,
     arguments: Vec<String>,
-    /// The folder of its certificate.
+    /// Folder of the server's TLS certificate.
     certificate: PathBuf,
 }
 
-/// Runs every figure and prints the table. A scene that fails is reported after the table, so the others are not lost.
+/// Runs all scenarios and prints the table. Failures are reported after the table, so that other
+/// results are not lost.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     ensure!(
         fs::metadata("/proc/self/ns/net").is_ok() && is_root(),
@@ -141,7 +142,7 @@ fn kinds(arguments: &Arguments, access: Access, folder: &Path) -> Result<Vec<Kin
         arguments: own.map(str::to_owned).into(),
     };
     let mut kinds = vec![flotilla(OURS, testkit::cluster::binary()?)];
-    // The other build may be one without TCP.
+    // The baseline build may not support TCP.
     if let Some(binary) = &arguments.against
         && access == Access::Udp
     {
@@ -164,7 +165,7 @@ fn kinds(arguments: &Arguments, access: Access, folder: &Path) -> Result<Vec<Kin
     Ok(kinds)
 }
 
-/// Puts what `more` says into `config`; `null` takes a key out.
+/// Merges `more` recursively into `config`. A `null` removes the key.
 fn merge(config: &mut Value, more: Value) {
     match (config, more) {
         (Value::Object(config), Value::Object(more)) => {
@@ -180,12 +181,12 @@ fn merge(config: &mut Value, more: Value) {
     }
 }
 
-/// All servers run, with their clients joined, and take turns.
+/// Starts all servers with their clients, then measures the servers in alternating turns.
 fn measure(arguments: &Arguments, kinds: &[Kind], scene: Scene, table: &mut Table) -> Result<()> {
     let sides = kinds.iter().enumerate();
     let sides = sides.map(|(number, kind)| Side::start(arguments, number, kind, scene));
     let mut sides: Vec<Side> = sides.collect::<Result<_>>()?;
-    // Side by side, because each one's memory is read at moments of its own.
+    // Use one thread per server, because its memory must be sampled as soon as its clients report.
     let joined: Vec<Result<f64>> = std::thread::scope(|scope| {
         let joining = sides
             .iter_mut()
@@ -223,7 +224,7 @@ struct Side {
     server: Server,
     client: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    /// After the processes in it.
+    /// Declared last, so that the namespaces are dropped after their processes.
     _network: Network,
 }
 
@@ -269,14 +270,15 @@ impl Side {
         Ok(())
     }
 
-    /// Waits until all subscribers receive. Gives the memory that each one after the first few took.
+    /// Waits until all subscribers receive media. Returns the server's marginal memory per
+    /// subscriber, in bytes.
     fn join(&mut self, scene: Scene) -> Result<f64> {
         let line = self.line()?;
         let few: usize = line.strip_prefix("few ").context("few")?.parse()?;
         self.memory_of_each(scene.subscribers().saturating_sub(few))
     }
 
-    /// Has more tracks published. Gives the memory that each new subscription took.
+    /// Publishes more tracks. Returns the server's memory per new subscription, in bytes.
     fn add_tracks(&mut self, scene: Scene) -> Result<f64> {
         self.ask("more")?;
         self.memory_of_each(scene.subscribers() * MORE_TRACKS)
@@ -303,7 +305,7 @@ impl Side {
         self.expect("end")?;
         let end = cpu_ns(process)?;
         let report = serde_json::from_str(&self.line()?)?;
-        // A thread that ended meanwhile is not counted; servers keep theirs.
+        // Threads that exited during the turn are not counted. The servers' threads are long-lived.
         let spent = |(thread, ns): (&String, &u64)| {
             ns.saturating_sub(begin.get(thread).copied().unwrap_or(0))
         };

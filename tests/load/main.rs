@@ -1,16 +1,15 @@
-//! `bench-forward`: what forwarding and idle nodes cost, measured from outside.
+//! `bench-forward`: a black-box benchmark of forwarding cost and idle cost.
 //!
-//! Two network namespaces joined by a veth pair: a server pinned to one core in one, one publisher
-//! and N subscribers (the test client, real ICE, DTLS and SRTP) pinned to the other core in the
-//! other. The server's CPU time is read from the scheduler, packets are counted where they arrive; the
-//! clients' CPU time, and the kernel's for them, is not part of any figure. Beside each run a loop of
-//! sealed packets tells how fast the server's core is, because shared machines change their speed.
+//! The server and its clients run on separate cores, in two network namespaces joined by a veth
+//! pair. One publisher and N subscribers use real ICE, DTLS and SRTP. The benchmark counts the
+//! server's CPU time and the delivered packets. An AES-GCM loop measures the core's current speed,
+//! which varies on shared machines.
 //!
-//! Another build of Flotilla (`--against PATH`) and LiveKit's server (`--livekit PATH`) take turns of a
-//! second with this one, with the same clients, the same packets and the same rates.
+//! Another build (`--against PATH`) and LiveKit's server (`--livekit PATH`) can run the same
+//! workload in alternating one-second turns.
 
 mod idle;
-#[expect(clippy::print_stdout, reason = "the table is what the program is for")]
+#[expect(clippy::print_stdout, reason = "prints the results")]
 mod lab;
 mod measure;
 mod network;
@@ -25,10 +24,11 @@ use clap::Parser;
 
 use scene::Scene;
 
-/// What to measure.
+/// Measures the CPU and memory cost of forwarding and of idle nodes.
 #[derive(Parser)]
 struct Arguments {
-    /// What is published to how many. `tcp` and `tls` are video over ICE-TCP and over TURN with TLS.
+    /// Scenarios, as `kind:subscribers`. `tcp` and `tls` are video over ICE-TCP and over TURN with
+    /// TLS.
     #[arg(
         long,
         value_delimiter = ',',
@@ -38,37 +38,37 @@ struct Arguments {
     /// Video packets delivered per second, all subscribers together.
     #[arg(long, default_value_t = 40_000)]
     rate: usize,
-    /// Turns that each server has in a scene. A turn is short, so that all servers have their share of the
-    /// moments in which a shared machine is slow.
+    /// Measurement turns per server and scenario. Short turns spread machine noise evenly over the
+    /// servers.
     #[arg(long, default_value_t = 40)]
     turns: usize,
     /// Seconds measured in a turn.
     #[arg(long, default_value_t = 1)]
     seconds: u64,
-    /// Milliseconds of traffic before that.
+    /// Warm-up before each turn, in milliseconds.
     #[arg(long, default_value_t = 200)]
     warmup_ms: u64,
-    /// Seconds for which three idle nodes are measured; 0: not at all.
+    /// Duration of the idle measurement, in seconds. 0 skips it.
     #[arg(long, default_value_t = 10)]
     idle: u64,
-    /// Runs servers and clients alike in the real-time class, for machines that others use: packets are
-    /// lost and batches grow where either waits for its core.
+    /// Runs servers and clients with real-time priority. On a shared machine, scheduling delays
+    /// otherwise cause loss and larger batches.
     #[arg(long)]
     realtime: bool,
-    /// Clients that agree to no feedback: neither NACK nor transport-wide numbers, which browsers and
-    /// SDKs all have. Cheaper for servers that use them.
+    /// Disables NACK and transport-wide feedback in the clients. This is cheaper for the server,
+    /// but unlike browsers and SDKs.
     #[arg(long)]
     bare: bool,
     /// Subscribers send five receiver reports a second, not one. The Python SDK sends about as many.
     #[arg(long)]
     frequent_reports: bool,
-    /// Binary of another build of Flotilla to measure beside.
+    /// Binary of another Flotilla build to compare with.
     #[arg(long)]
     against: Option<PathBuf>,
-    /// Binary of a LiveKit server to measure beside.
+    /// Binary of a LiveKit server to compare with.
     #[arg(long, env = "LIVEKIT_SERVER")]
     livekit: Option<PathBuf>,
-    /// JSON merged into that server's configuration; `null` takes a key out.
+    /// JSON to merge into the LiveKit server's configuration. `null` removes a key.
     #[arg(long, default_value = "")]
     livekit_config: String,
     /// Leaves the LiveKit server out of audio scenes, which shortens the run.
@@ -80,7 +80,7 @@ struct Arguments {
     /// Used by the program itself: the folder of the server's certificate.
     #[arg(long, hide = true)]
     certificate: Option<PathBuf>,
-    /// Used by the program itself: time sealed packets until the input ends.
+    /// Internal: runs the AES-GCM calibration loop until standard input closes.
     #[arg(long, hide = true)]
     sealing: bool,
 }

@@ -20,46 +20,49 @@ use crate::lab::{DOMAIN, TCP_PORT, TLS_PORT};
 use crate::network::{CLIENT_ADDRESS, SERVER_ADDRESS};
 use crate::scene::{Access, Scene};
 
-/// Joins under way at once.
+/// Maximum number of concurrent joins.
 const JOINS: usize = 8;
 /// How long every subscriber may take to receive its first packets.
 const START_MAX: Duration = Duration::from_secs(120);
-/// One subscriber of so many joins first, and the server's memory is read: what it takes for each of the others
-/// then has no part of what it takes for all.
+/// One in this many subscribers joins before the baseline memory sample. This excludes fixed costs
+/// from the memory per subscriber.
 const FIRST_SHARE: usize = 10;
-/// One frame of so many is sent between turns.
+/// Between measurement turns, only one in this many frames is sent.
 const FRAMES_PER_RESTING: u32 = 10;
-/// Tracks that are added after the turns, for the memory that a subscription takes.
+/// Number of tracks added at the end, to measure the memory per subscription.
 pub(crate) const MORE_TRACKS: usize = 4;
-/// Time in which what the first ones caused settles.
+/// Delay between the first subscribers' joins and the baseline memory sample.
 const SETTLED: Duration = Duration::from_secs(1);
 
-/// What was measured.
+/// The clients' measurements of one turn.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     /// Packets that the publisher sent.
     pub(crate) sent: u64,
     /// Packets that arrived, all subscribers together.
     pub(crate) delivered: u64,
-    /// Bytes of their datagrams.
+    /// Total size of the delivered datagrams, in bytes.
     pub(crate) bytes: u64,
     /// Packets that did not arrive.
     pub(crate) lost: i64,
-    /// Time measured.
+    /// Duration of the measurement.
     pub(crate) seconds: f64,
     /// CPU time that publisher and subscribers took.
     pub(crate) client_cpu_seconds: f64,
-    /// Time of a join, its transport included.
+    /// Median time to join and establish the transport.
     pub(crate) joined_ms_p50: f64,
-    /// From the publisher's call to the subscriber's decrypted packet, of samples.
+    /// Median latency of sampled packets, from the publisher's write to decryption at the
+    /// subscriber.
     pub(crate) latency_us_p50: u64,
-    /// As above.
+    /// 99th percentile of the publisher-to-subscriber latency.
     pub(crate) latency_us_p99: u64,
 }
 
-/// Runs the clients and prints `few` with how many came first, `ready` when all receive, and for each line of
-/// input `begin`, `end` and a report. In between the publisher sends little, since other servers have their turns.
-/// The line `more` adds [`MORE_TRACKS`] instead, and is answered by `ready`.
+/// Runs the clients, controlled through standard input and output.
+///
+/// Prints `few N` after the first N subscribers, and `ready` when all receive media. The input line
+/// `more` adds [`MORE_TRACKS`] tracks and prints `ready`. Any other line runs one turn and prints
+/// `begin`, `end` and a report. The publisher is throttled between turns.
 pub(crate) fn clients(url: &str, arguments: &Arguments) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -67,7 +70,7 @@ pub(crate) fn clients(url: &str, arguments: &Arguments) -> Result<()> {
     runtime.block_on(run(url, arguments))
 }
 
-/// What all clients have in common.
+/// Settings and counters shared by all clients.
 struct Load {
     url: String,
     is_bare: bool,
@@ -76,7 +79,7 @@ struct Load {
 }
 
 fn options(load: &Load, identity: &str, publishes: bool) -> Options {
-    // Hidden participants are not announced to each other, which would cost a square of them.
+    // Hide the subscribers, because announcing them to each other has quadratic cost.
     let grants = json!({ "hidden": !publishes, "canPublish": publishes });
     let mut options = Options::new(&load.url, token::join("load", identity, &grants));
     options.bind = format!("{CLIENT_ADDRESS}:0");
@@ -231,7 +234,8 @@ async fn join(load: &Load, number: usize) -> Result<(Client, Duration)> {
     Ok((client, started.elapsed()))
 }
 
-/// Sends bursts of equal packets until it is stopped; while it `rests` only a few, which keep the track alive.
+/// Sends one burst of packets per frame. While throttled, sends only enough frames to keep the
+/// track alive.
 async fn publish(
     scene: Scene,
     sender: Sender,
@@ -243,8 +247,8 @@ async fn publish(
     let period = Duration::from_secs_f64(burst as f64 / packets_per_second);
     let ticks = (period.as_secs_f64() * scene.clock_rate()) as u32;
     let mut tick = tokio::time::interval(period);
-    // A burst that came late must not run together with the next one: that would make batches which no
-    // encoder makes. What is left out so is reported.
+    // Skip missed ticks, because catching up would create unrealistically large bursts. The report
+    // shows the shortfall.
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     for frame in 0_u32.. {
         tick.tick().await;
@@ -269,7 +273,7 @@ async fn publish(
     Ok(())
 }
 
-/// Notes when a subscriber begins to receive each track, and how long samples were under way.
+/// Counts a subscriber's active tracks and reports the latency of sampled packets.
 async fn receive(
     mut client: Client,
     scene: Scene,
@@ -281,7 +285,8 @@ async fn receive(
         if tracks.insert(packet.track) {
             running.fetch_add(1, Ordering::Relaxed);
         }
-        // At the end: servers rewrite the beginning, and some send packets of nothing but padding.
+        // The send time is at the end of the payload, because servers rewrite the start. Skip
+        // padding-only packets.
         if packet.payload.len() >= scene.payload_len() - 8
             && let Some(sent) = packet.payload.last_chunk()
         {
@@ -291,7 +296,8 @@ async fn receive(
     running.fetch_sub(tracks.len() as u64, Ordering::Relaxed);
 }
 
-/// Begins a VP8 packet with a 15-bit picture id; every frame a key frame, so that a subscriber can start.
+/// Writes a VP8 payload descriptor with a 15-bit picture id. Every frame is a key frame, so
+/// subscribers can start at once.
 fn describe_vp8(payload: &mut [u8], picture: u16, first: bool) {
     payload[0] = if first { 0x90 } else { 0x80 };
     payload[1] = 0x80;

@@ -1,8 +1,8 @@
-//! Two namespaces and a veth pair between them.
+//! Two network namespaces joined by a veth pair.
 //!
-//! By itself such a pair has the sender's core do the receiver's work: a third of what sending seems to
-//! cost. Here a kernel thread on the clients' core takes over at the pair, as another machine would: the
-//! clients' end has GRO, which makes it poll, and polls in a thread of its own.
+//! By default, veth runs the receive path on the sender's core, where it makes up a third of the
+//! send cost. GRO and threaded NAPI move that work to the clients' core, as if they were on another
+//! machine.
 
 use std::fs;
 use std::path::Path;
@@ -13,23 +13,24 @@ use anyhow::{Context, Result, bail, ensure};
 
 pub(crate) const SERVER_ADDRESS: &str = "10.77.0.1";
 pub(crate) const CLIENT_ADDRESS: &str = "10.77.0.2";
-/// Descriptors that a process may open (the soft limit): a client takes three, a server up to as many
-/// for each of them.
+/// Soft limit on open files. Each client needs three descriptors, and the server needs up to three
+/// per client.
 const FILES_MAX: u32 = 16_384;
-/// The clients' core; the server has the other.
+/// The CPU core that runs the clients.
 pub(crate) const CLIENT_CORE: &str = "1";
 pub(crate) const SERVER_CORE: &str = "0";
-/// Messages that wait at the server's end while the clients are busy. A queue of none would lose them.
+/// The qdisc on the server's interface. Without a queue, packets are dropped while the clients are
+/// busy.
 const QUEUE: &str = "root pfifo limit 10000";
 
-/// Namespaces that end with the value.
+/// The server and client namespaces, deleted on drop.
 pub(crate) struct Network {
     server: String,
     client: String,
     realtime: bool,
 }
 
-/// Which end of the pair.
+/// One end of the veth pair.
 #[derive(Clone, Copy)]
 pub(crate) enum End {
     Server,
@@ -37,7 +38,7 @@ pub(crate) enum End {
 }
 
 impl Network {
-    /// `number` tells apart those of one run.
+    /// Creates the namespaces. `number` makes their names unique within this process.
     pub(crate) fn new(number: usize, realtime: bool) -> Result<Self> {
         let id = format!("{}{number}", std::process::id());
         let network = Self {
@@ -65,7 +66,8 @@ impl Network {
             "tc -n {} qdisc replace dev {here} {QUEUE}",
             network.server
         ))?;
-        // The clients' end polls only what it could join, and that excludes what the sender left whole.
+        // veth uses NAPI only for packets eligible for GRO, which requires TSO to be off at the
+        // sender.
         network.set_offload(End::Server, &here, "tso off")?;
         network.set_offload(End::Client, &there, "gro on")?;
         network.poll_in_a_thread(&there)?;
@@ -79,7 +81,7 @@ impl Network {
         ))
     }
 
-    /// Gives a link's polling a thread, and that the clients' core.
+    /// Enables threaded NAPI on `link` and pins its thread to the clients' core.
     fn poll_in_a_thread(&self, link: &str) -> Result<()> {
         let threaded = format!("/sys/class/net/{link}/threaded");
         let namespace = self.namespace(End::Client);
@@ -91,7 +93,7 @@ impl Network {
         let thread = find_thread(&format!("napi/{link}-"))?;
         run(&format!("taskset -p -c {CLIENT_CORE} {thread}"))?;
         if self.realtime {
-            // Before the clients, or it would wait for them.
+            // The NAPI thread needs a higher priority than the clients, or they would starve it.
             run(&format!("chrt --rr -p 2 {thread}"))?;
         }
         Ok(())
@@ -104,7 +106,7 @@ impl Network {
         }
     }
 
-    /// A command at one end, on a core of its own.
+    /// Builds a command that runs in one end's namespace, pinned to that end's core.
     pub(crate) fn command(&self, end: End, program: &Path) -> Command {
         let core = match end {
             End::Server => SERVER_CORE,
@@ -112,7 +114,7 @@ impl Network {
         };
         let namespace = self.namespace(end);
         let mut command = Command::new("ip");
-        // Each of these becomes the next, so that the child's id is the program's.
+        // Each wrapper execs the next, so the child's pid is the program's pid.
         command
             .args(["netns", "exec", namespace])
             .args(["prlimit", &format!("--nofile={FILES_MAX}:")])
@@ -133,7 +135,7 @@ impl Drop for Network {
     }
 }
 
-/// Waits for a kernel thread with a name that begins so.
+/// Waits for a kernel thread whose name starts with `name`, and returns its pid.
 fn find_thread(name: &str) -> Result<u32> {
     let deadline = Instant::now() + Duration::from_secs(5);
     while Instant::now() < deadline {
@@ -155,7 +157,7 @@ fn ip(arguments: &str) -> Result<()> {
     run(&format!("ip {arguments}"))
 }
 
-/// Runs a command of words without spaces.
+/// Runs a command line, split at spaces.
 fn run(command: &str) -> Result<()> {
     let mut words = command.split(' ');
     let program = words.next().context("a command")?;

@@ -1,4 +1,4 @@
-//! What is published, and how many get it.
+//! Benchmark scenarios: the kind of media, the transport and the number of subscribers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,7 +19,7 @@ const VIDEO_BURST: usize = 5;
 pub(crate) enum Scene {
     /// Frames of several large packets.
     Video(usize, Access),
-    /// Small packets, each alone.
+    /// One small packet per frame.
     Audio(usize),
 }
 
@@ -68,7 +68,8 @@ impl Scene {
         }
     }
 
-    /// Packets that the publisher sends per second, if subscribers are to get `rate` video packets together.
+    /// Returns the publisher's packets per second. For video, `rate` is the total over all
+    /// subscribers.
     pub(crate) fn published_rate(self, rate: usize) -> f64 {
         match self {
             Self::Video(count, _) => rate as f64 / count as f64,

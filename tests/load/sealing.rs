@@ -1,7 +1,7 @@
-//! How fast the server's core is: packets sealed with AES-128-GCM, timed while a server is measured.
+//! Measures the current speed of a core with an AES-128-GCM calibration loop.
 //!
-//! A process of its own at idle priority: it takes what the server leaves of the core. Without it the core
-//! would rest between frames and wake up slowly, so that the server with less to do would seem slower.
+//! The loop runs in its own process at idle priority. It also keeps the core awake. Otherwise
+//! wake-up latency would make the more efficient server appear slower.
 
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
@@ -10,17 +10,17 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-/// Packets sealed in a row; a batch that the server interrupts takes longer, and the median leaves it out.
+/// Packets sealed per timing sample. The median discards samples that the server preempted.
 const BATCH: u32 = 50;
-/// Batches whose times are kept.
+/// Maximum number of timing samples.
 const TIMES_MAX: usize = 1 << 20;
 const PACKET_LEN: usize = 1_200;
 
-/// The running loop.
+/// The process that runs the calibration loop.
 pub(crate) struct Sealing(Child);
 
 impl Sealing {
-    /// On this core.
+    /// Starts the calibration loop, pinned to `core`.
     pub(crate) fn start(core: &str) -> Result<Self> {
         let child = Command::new("taskset")
             .args(["-c", core, "chrt", "--idle", "0"])
@@ -32,7 +32,7 @@ impl Sealing {
         Ok(Self(child))
     }
 
-    /// Ends it; nanoseconds for a packet, the median.
+    /// Stops the loop and returns the median time per packet, in nanoseconds.
     pub(crate) fn finish(mut self) -> Result<f64> {
         drop(self.0.stdin.take());
         let mut text = String::new();
@@ -43,7 +43,7 @@ impl Sealing {
     }
 }
 
-/// Seals until the input ends, then prints the median.
+/// Seals packets until standard input closes, then prints the median time per packet.
 #[expect(clippy::print_stdout, reason = "the parent process reads the line")]
 pub(crate) fn run() -> Result<()> {
     let ended = std::thread::spawn(|| std::io::stdin().read(&mut [0]));

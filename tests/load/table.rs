@@ -1,4 +1,4 @@
-//! Figures, what makes one untrustworthy, and how builds and servers compare over their turns.
+//! Validates benchmark measurements and formats the table that compares the servers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,25 +8,24 @@ use crate::lab::OURS;
 use crate::measure::Report;
 use crate::scene::{Access, Scene};
 
-/// Less than this share of the intended packets: the clients did not keep up, and the server was
-/// asked for less than the table says.
+/// Minimum share of the target packet rate that the publisher must reach for a valid measurement.
 const SENT_SHARE_MIN: f64 = 0.95;
-/// Less than this share of what the publisher sent, with no gap in the numbers: the server chose to
-/// send less. What it spent on a packet is still what it spent.
+/// The output notes when a server forwards less than this share of the packets. Its cost per packet
+/// remains valid.
 const FORWARDED_SHARE_MIN: f64 = 0.98;
-/// Lost packets that a figure may have, of all: a client that is late now and then.
+/// Maximum packet loss ratio of a valid measurement.
 const LOST_SHARE_MAX: f64 = 0.001;
-/// Turns that are certainly fast, by the sealing loop: this share of all.
+/// Quantile of the calibration times that defines the core's full speed.
 const FAST_SHARE: f64 = 0.2;
-/// By how much the core may be slower than in those, in turns that count.
+/// Maximum relative slowdown of the core in a turn that is counted.
 const SPEED_CHANGE_MAX: f64 = 0.1;
 
-/// What a server spent.
+/// A server's CPU usage in one turn.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cost {
-    /// CPU time while it was measured.
+    /// CPU time of the server process.
     pub(crate) cpu: Duration,
-    /// Nanoseconds of its core for a sealed packet, meanwhile.
+    /// Calibration time per packet on the server's core, in nanoseconds.
     pub(crate) sealing_ns: f64,
 }
 
@@ -84,13 +83,13 @@ impl Figure {
         1e6 / self.per_packet_us
     }
 
-    /// Why the figure is not to be trusted, if so.
+    /// Returns the reason why this measurement is invalid, if it is.
     fn doubt(&self) -> Option<String> {
         if self.lost_share > LOST_SHARE_MAX {
             Some(format!("{} packets lost", self.lost))
         } else if self.sent_share < SENT_SHARE_MIN {
             Some(format!(
-                "the publisher sent {:.0} % of what it was to send",
+                "the publisher sent {:.0} % of the target rate",
                 self.sent_share * 100.0
             ))
         } else {
@@ -119,7 +118,7 @@ impl fmt::Display for Figure {
             self.joined_ms,
         )?;
         match self.doubt() {
-            Some(doubt) => write!(f, "  not to be trusted: {doubt}"),
+            Some(doubt) => write!(f, "  invalid: {doubt}"),
             None if self.forwarded_share < FORWARDED_SHARE_MIN => write!(
                 f,
                 "  the server left out {:.0} %",
@@ -130,7 +129,7 @@ impl fmt::Display for Figure {
     }
 }
 
-/// What the numbers of a row are.
+/// The unit of a table row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Unit {
     PerSecond,
@@ -166,7 +165,7 @@ impl Row {
     }
 }
 
-/// A value of one turn, and how fast the core was meanwhile, if that is known.
+/// The result of one turn, with its calibration time if one was measured.
 #[derive(Clone, Copy, Debug)]
 struct Value {
     value: Option<f64>,
@@ -180,7 +179,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Adds the next turn's value of a server; `None`: not to be trusted.
+    /// Adds a server's result for the next turn. `None` marks an invalid measurement.
     pub(crate) fn add(&mut self, row: Row, server: &'static str, value: Option<f64>) {
         let sealing_ns = None;
         self.push(row, server, Value { value, sealing_ns });
@@ -220,8 +219,8 @@ impl Table {
     }
 }
 
-/// The values of a row that count: those of turns in which the core was as fast as it can be here. Which those are, all
-/// servers of the row decide together.
+/// Returns each server's values from turns in which the core ran at full speed. One threshold
+/// applies to all servers of the row.
 fn counted(servers: &BTreeMap<&'static str, Vec<Value>>) -> BTreeMap<&'static str, Vec<f64>> {
     let speeds = servers.values().flatten();
     let speeds = speeds.filter_map(|value| value.sealing_ns).collect();
@@ -240,7 +239,7 @@ fn counted(servers: &BTreeMap<&'static str, Vec<Value>>) -> BTreeMap<&'static st
         .collect()
 }
 
-/// The value below which this share of them lies.
+/// Returns the `share` quantile, with linear interpolation.
 fn quantile(mut values: Vec<f64>, share: f64) -> Option<f64> {
     values.sort_unstable_by(f64::total_cmp);
     let at = values.len().saturating_sub(1) as f64 * share;
@@ -251,8 +250,8 @@ fn quantile(mut values: Vec<f64>, share: f64) -> Option<f64> {
     Some(below + (above - below) * at.fract())
 }
 
-/// Each of `ours` divided by the other's value of the same round, unless the core changed its speed
-/// in between: the median, and the quartiles if there are several.
+/// Formats the median and quartiles of the per-round ratios `ours / others`. Skips rounds in which
+/// the core's speed changed.
 fn ratio(ours: &[Value], others: &[Value]) -> Option<String> {
     let pairs = ours.iter().zip(others).filter_map(|(ours, other)| {
         let speeds = ours.sealing_ns.zip(other.sealing_ns);
@@ -328,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_that_lost_packets_or_were_slow_do_not_count() {
+    fn summary_excludes_measurements_with_packet_loss_or_a_slow_core() {
         let mut table = Table::default();
         for (before, lost, sealing) in [
             (2_000, 0, 300.0),
@@ -347,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_says_why_it_is_doubtful() {
+    fn invalid_measurement_reports_its_reason() {
         assert_eq!(figure(LIVEKIT, 1_000, 3, 300.0).doubt(), None);
         let lost = figure(LIVEKIT, 1_000, 5_000, 300.0);
         assert!(lost.to_string().ends_with("5000 packets lost"), "{lost}");

@@ -1,8 +1,9 @@
-//! The process under whose feet the power goes: two groups in one store, at full speed.
+//! The workload that the power cut interrupts: two Raft groups that write to one store at full
+//! speed.
 //!
-//! Each group is one task that keeps several appends in flight among truncations, purges and votes;
-//! a thread per group saves snapshots. Before an operation begins, and again when it is
-//! acknowledged, a line goes into the pipe; see [`crate::verify::History`] for the lines.
+//! Each group's task mixes concurrent appends with truncations, purges and votes. A thread per
+//! group saves snapshots. The process prints a line when an operation begins and when it is
+//! acknowledged. See [`crate::verify::History`] for the format.
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -18,18 +19,18 @@ use rand::{Rng, SeedableRng};
 /// The groups of every store.
 pub(crate) const GROUPS: [&str; 2] = ["east", "west"];
 
-/// Bytes of a journal file in a third of the runs.
+/// Reduced journal file size in bytes, used in a third of the runs.
 const SMALL_JOURNAL: u64 = 256 * 1024;
 
 /// Appends in flight per group.
 const FLIGHT: usize = 8;
 
-/// Works until it is killed, or until the store fails because the power is gone.
+/// Runs the workload until the process is killed or the power cut makes the store fail.
 pub(crate) fn work(folder: &Path, seed: u64, no_fdatasync: bool) -> anyhow::Result<()> {
     let storage = if no_fdatasync {
         Storage::open_planted(folder, identity(), Plant::SkipFdatasync)?
     } else if seed.is_multiple_of(3) {
-        // A run is over before the journal's files are full at their usual size.
+        // Use small journal files, because a run is too short to fill one of the default size.
         Storage::open_planted(folder, identity(), Plant::JournalSize(SMALL_JOURNAL))?
     } else {
         Storage::open(folder, identity())?
@@ -46,8 +47,8 @@ pub(crate) fn work(folder: &Path, seed: u64, no_fdatasync: bool) -> anyhow::Resu
         let contents = runtime.block_on(probe.contents())?;
         let snapshots = probe.clone();
         let random = StdRng::seed_from_u64(seed ^ salt ^ 0x5eed);
-        // Every fsync of a snapshot pushes out the log's blocks as well, on ext4. Half of the runs
-        // do without, or they would hide a log that forgets to.
+        // On ext4, a snapshot's fsync also flushes the log's blocks and could hide a missing log
+        // sync. Half of the runs therefore save no snapshots.
         if seed.is_multiple_of(2) {
             std::thread::spawn(move || save_snapshots(group, &snapshots, random));
         }
@@ -57,7 +58,7 @@ pub(crate) fn work(folder: &Path, seed: u64, no_fdatasync: bool) -> anyhow::Resu
     }
     say("ready");
     for task in tasks {
-        // An error is what the cut looks like from here.
+        // The power cut appears here as an I/O error.
         let ended = runtime.block_on(task).context("a worker panicked")?;
         if let Err(error) = ended {
             eprintln!("{error}");
@@ -73,7 +74,7 @@ pub(crate) fn identity() -> Identity {
     }
 }
 
-/// The text of an entry, which its place and term decide.
+/// Returns an entry's payload, derived from its group, index and term.
 pub(crate) fn text(group: &str, index: u64, term: u64) -> String {
     let mut rng = StdRng::seed_from_u64(index.wrapping_mul(0x9e37_79b9).wrapping_add(term << 40));
     let length = match rng.random_range(0..200) {
@@ -87,7 +88,7 @@ pub(crate) fn text(group: &str, index: u64, term: u64) -> String {
     text
 }
 
-/// The data of a snapshot, which its number decides.
+/// Returns a snapshot's data, derived from its number.
 pub(crate) fn snapshot_data(number: u64) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(number);
     let length = rng.random_range(0..1_500_000);
@@ -96,10 +97,10 @@ pub(crate) fn snapshot_data(number: u64) -> Vec<u8> {
     data
 }
 
-/// Puts one line into the pipe as a whole.
+/// Writes one whole line to the parent process.
 fn say(line: &str) {
     let mut output = std::io::stdout().lock();
-    // The pipe is gone only when the parent is.
+    // The write fails only if the parent has exited.
     writeln!(output, "{line}")
         .and_then(|()| output.flush())
         .ok();
@@ -122,7 +123,7 @@ fn save_snapshots(group: &str, probe: &Probe, mut rng: StdRng) {
     }
 }
 
-/// One group's operations. Numbers them from 0; the writer keeps their order.
+/// Generates one group's operations, numbered from 0. The store writes them in that order.
 struct Worker {
     group: &'static str,
     probe: Probe,
@@ -205,7 +206,7 @@ impl Worker {
     }
 
     async fn truncate(&mut self) -> std::io::Result<()> {
-        // A truncation of nothing returns at once and says nothing about what came before it.
+        // Skip empty truncations. They return immediately, without making earlier writes durable.
         let back = self.rng.random_range(1..30).min(self.terms.len() as u64);
         if back == 0 {
             return Ok(());
@@ -238,7 +239,7 @@ impl Worker {
         self.first += gone;
         let upto = self.first - 1;
         self.purged = Some((term, upto));
-        // Its own return promises nothing, so it is never reported as done.
+        // A purge is not durable when it returns, so it is never reported as done.
         self.begin(&format!("purge {upto} {term}"));
         self.probe.purge(term, upto).await
     }

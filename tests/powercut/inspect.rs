@@ -1,8 +1,7 @@
-//! Opens a store and prints all it holds, one line per fact; the parent compares.
+//! Opens a store and prints its contents for the parent process to verify.
 //!
-//! Every entry is read and compared with the text that its place and term call for, so a line about
-//! it says no more than its index and term. A refusal to open goes to standard error with a failing
-//! exit code.
+//! Payloads are checked here, so only each entry's index and term are printed. If the store does
+//! not open, the process prints the error and exits with a failure.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -40,7 +39,7 @@ pub(crate) fn print(folder: &Path) -> anyhow::Result<()> {
             let expected = text(group, entry.index, entry.term);
             ensure!(
                 entry.text == expected,
-                "the text of entry {} is not its own",
+                "the text of entry {} is corrupt",
                 entry.index
             );
             writeln!(output, "{group} entry {} {}", entry.index, entry.term)?;
@@ -51,7 +50,7 @@ pub(crate) fn print(folder: &Path) -> anyhow::Result<()> {
             snapshot.data.read_to_end(&mut data)?;
             ensure!(
                 data == snapshot_data(number),
-                "the data of snapshot {number} is not its own"
+                "the data of snapshot {number} is corrupt"
             );
             writeln!(output, "{group} snapshot {number}")?;
         }

@@ -1,15 +1,14 @@
-//! Cuts the power under a store that works at full speed, and checks what is left.
+//! Cuts the power under a store at full write load, and verifies the recovered state.
 //!
 //! ```text
-//! powercut ── mkfs, mount ──► ext4 on a loop file ◄── powercut child: appends, cuts, purges, votes, snapshots
-//!     │  ◄── pipe: what was begun, what was acknowledged ──┘
-//!     ├─ shutdown ioctl (nothing that was not synced survives), SIGKILL, umount, mount
-//!     └─ powercut inspect: opens what is left and prints it ──► verify
+//! powercut ── mkfs, mount ──► ext4 on a loop file ◄── powercut child: writes to the store
+//!     │  ◄── pipe: started and acknowledged operations ──┘
+//!     ├─ shutdown ioctl (drops all unsynced data), SIGKILL, umount, mount
+//!     └─ powercut inspect: opens the store and prints its contents ──► verify
 //! ```
-//! The shutdown ioctl with the flag "no log flush" drops precisely what no fsync has covered. Nothing
-//! acknowledged may be missing, nothing may be half there, and the store must open. With
-//! `--broken no-fdatasync` the store acknowledges without an fdatasync of its journal, and the run
-//! succeeds only if that loss is found: the test of this test.
+//! The store must open with every acknowledged operation and no partial one. `--broken
+//! no-fdatasync` tests this harness: the store skips its journal sync, and the run succeeds only if
+//! it detects the loss.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -35,18 +34,18 @@ use testkit::disk::{self, Disk};
 
 use crate::verify::{History, Left};
 
-/// How long opening what is left may take.
+/// Timeout for opening the store after a power cut.
 const INSPECT_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
-#[command(about = "Cuts the power under a working store and checks what is left")]
+#[command(about = "Cuts the power under a busy store and verifies the recovered state")]
 struct Arguments {
     #[command(subcommand)]
     part: Option<Part>,
-    /// How often to cut the power.
+    /// Number of power cuts.
     #[arg(long, default_value_t = 20)]
     cuts: u32,
-    /// Chooses operations and moments. A failing run prints its seed.
+    /// Seed for the operations and the times of the cuts. Every run prints its seed.
     #[arg(long)]
     seed: Option<u64>,
     /// Plants a defect; the run then succeeds only if it is found.
@@ -55,7 +54,7 @@ struct Arguments {
     /// Where the image of the disk is kept during the run; a temporary folder by default.
     #[arg(long)]
     folder: Option<PathBuf>,
-    /// Where to put a copy of every store that lost something, as the cut left it.
+    /// Folder that receives a pre-recovery copy of each store that fails verification.
     #[arg(long)]
     keep: Option<PathBuf>,
 }
@@ -68,7 +67,7 @@ enum Broken {
 
 #[derive(Subcommand)]
 enum Part {
-    /// Works on a store until it is killed (started by the program itself).
+    /// Internal: writes to a store until killed.
     #[command(hide = true)]
     Child {
         folder: PathBuf,
@@ -76,7 +75,7 @@ enum Part {
         #[arg(long)]
         no_fdatasync: bool,
     },
-    /// Prints what a store holds (started by the program itself).
+    /// Internal: prints the contents of a store.
     #[command(hide = true)]
     Inspect { folder: PathBuf },
 }
@@ -104,7 +103,7 @@ fn main() -> ExitCode {
     })
 }
 
-/// What all cuts together came to.
+/// Totals over all power cuts.
 #[derive(Default)]
 struct Totals {
     acknowledged: u64,
@@ -135,7 +134,7 @@ fn campaign(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let mut disk: Option<Disk> = None;
     let mut left = Left::default();
     for cut in 1..=arguments.cuts {
-        // Fresh disks show creation, old ones show recovery upon recovery and reuse of space.
+        // A fresh disk tests store creation. A reused disk tests repeated recovery and space reuse.
         let fresh = disk.is_none() || rng.random_ratio(1, 6);
         if fresh {
             drop(disk.take());
@@ -176,7 +175,7 @@ fn campaign(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             result.acknowledged,
             result.in_flight,
         );
-        // A store that failed is not built upon.
+        // Reuse the disk only if its store passed verification.
         if matches!(result.outcome, Outcome::Intact | Outcome::Unreached) {
             disk = Some(mounted);
         }
@@ -214,7 +213,7 @@ struct CutResult {
 
 enum Outcome {
     Intact,
-    /// The power went before the child had opened the store.
+    /// The power was cut before the child had opened the store.
     Unreached,
     Lost(String),
     Refused(String),
@@ -233,7 +232,7 @@ fn one_cut(
     let (ready_sender, ready) = mpsc::channel();
     let reader = std::thread::spawn(move || read_history(output, &ready_sender));
 
-    // Most cuts fall into the work; some into opening, recovery or creation.
+    // Most cuts interrupt the workload. Early cuts interrupt store creation or recovery.
     let early = rng.random_ratio(1, 5);
     if !early && ready.recv_timeout(INSPECT_MAX).is_err() {
         child.kill().ok();
@@ -246,7 +245,7 @@ fn one_cut(
     let after = Duration::from_millis(rng.random_range(if early { 0..80 } else { 20..1200 }));
     std::thread::sleep(after);
     disk.cut_power()?;
-    // What the child still acknowledges after the cut would be a lie, so leave it time for lies.
+    // Keep the child running briefly, to catch false acknowledgements after the cut.
     std::thread::sleep(Duration::from_millis(rng.random_range(0..30)));
     child.kill()?;
     child.wait()?;
@@ -284,7 +283,7 @@ fn one_cut(
 }
 
 fn start_child(data: &Path, seed: u64, broken: bool) -> anyhow::Result<Child> {
-    let mut command = Command::new(std::env::current_exe().context("where is this program?")?);
+    let mut command = Command::new(std::env::current_exe().context("cannot locate this executable")?);
     command.arg("child").arg(data).arg(seed.to_string());
     if broken {
         command.arg("--no-fdatasync");
@@ -299,7 +298,7 @@ fn start_child(data: &Path, seed: u64, broken: bool) -> anyhow::Result<Child> {
 fn child_errors(child: &mut Child) -> String {
     let mut text = String::new();
     if let Some(mut errors) = child.stderr.take() {
-        // Only the text for a message; what can be read is enough.
+        // Best effort, because the text is only used in an error message.
         std::io::Read::read_to_string(&mut errors, &mut text).ok();
     }
     text
@@ -317,15 +316,15 @@ fn read_history(output: impl std::io::Read, ready: &mpsc::Sender<()>) -> anyhow:
         }
         history.read(line.trim_end())?;
         if history.ready {
-            // Nobody waits for it in an early cut.
+            // The parent does not wait for this signal before an early cut.
             ready.send(()).ok();
         }
     }
 }
 
-/// Opens what is left in a process of its own, which may refuse, panic or hang.
+/// Reads the store in a subprocess, because recovery may fail, panic or hang.
 fn inspect(data: &Path) -> anyhow::Result<Result<Left, String>> {
-    let mut child = Command::new(std::env::current_exe().context("where is this program?")?)
+    let mut child = Command::new(std::env::current_exe().context("cannot locate this executable")?)
         .arg("inspect")
         .arg(data)
         .stdin(Stdio::null())

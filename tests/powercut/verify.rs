@@ -1,8 +1,8 @@
-//! Compares what is left after a cut with what was begun and acknowledged before it.
+//! Verifies the state after a power cut against the history of started and acknowledged operations.
 //!
-//! Operations of a group are written in the order in which they began, each as a whole. So what is
-//! left must be the state after some number of them, and that number must cover every acknowledged
-//! one. Snapshots have an order of their own, one at a time.
+//! A group's operations are written atomically and in order. The recovered state must therefore
+//! match a prefix of the history that includes every acknowledged operation. Snapshots form a
+//! separate sequence.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -18,19 +18,19 @@ enum Operation {
     Vote { term: u64 },
 }
 
-/// What a group's child said.
+/// The operations that the child process reported for one group.
 #[derive(Debug, Default)]
 struct GroupHistory {
     operations: Vec<Operation>,
-    /// So many operations, from the first on, must be there.
+    /// Length of the prefix of `operations` that must be durable.
     kept: usize,
     snapshots: Vec<u64>,
-    /// So many snapshots were acknowledged.
+    /// Number of acknowledged snapshots.
     saved: usize,
     acknowledgements: u64,
 }
 
-/// What the child said, as read from its pipe:
+/// The history that the child process prints, in this format:
 ///
 /// ```text
 /// ready
@@ -46,7 +46,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Takes one line of the child.
+    /// Parses one line of the child's output.
     pub(crate) fn read(&mut self, line: &str) -> anyhow::Result<()> {
         if line == "ready" {
             self.ready = true;
@@ -103,7 +103,7 @@ impl History {
             .sum()
     }
 
-    /// Operations and snapshots that were begun, purges aside: they are never acknowledged.
+    /// Counts started operations and snapshots. Excludes purges, which are never acknowledged.
     pub(crate) fn begun(&self) -> u64 {
         let purges = |operation: &&Operation| !matches!(operation, Operation::Purge { .. });
         let count = |group: &GroupHistory| {
@@ -113,7 +113,7 @@ impl History {
     }
 }
 
-/// What one group holds.
+/// The stored state of one Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Group {
     vote: Option<u64>,
@@ -141,7 +141,7 @@ impl Group {
         }
     }
 
-    /// The first difference to what should be there, in words.
+    /// Describes the first difference between this expected state and `found`.
     fn difference(&self, found: &Self) -> String {
         if self.vote != found.vote {
             return format!("vote {:?}, found {:?}", self.vote, found.vote);
@@ -167,14 +167,14 @@ impl Group {
     }
 }
 
-/// What a store holds.
+/// The contents of a store after recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Left {
     groups: BTreeMap<String, Group>,
 }
 
 impl Left {
-    /// Reads the lines of an inspection.
+    /// Parses the output of `powercut inspect`.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let mut left = Self::default();
         for line in text.lines() {
@@ -228,12 +228,12 @@ fn check_log(start: Group, said: &GroupHistory, found: &Group) -> Result<(), Str
     match matching {
         Some(number) if number >= said.kept => Ok(()),
         Some(number) => Err(format!(
-            "it is as after {number} operations, but {} were acknowledged: {}",
+            "the state matches {number} operations, but {} were acknowledged: {}",
             said.kept,
             acknowledged.difference(found)
         )),
         None => Err(format!(
-            "it never was like this; after the {} acknowledged operations it had {}",
+            "the state matches no prefix of the history; after {} acknowledged operations, expected {}",
             said.kept,
             acknowledged.difference(found)
         )),
@@ -300,7 +300,7 @@ mod tests {
     ];
 
     #[test]
-    fn every_state_from_the_acknowledged_one_on_is_allowed() {
+    fn check_accepts_any_prefix_that_includes_all_acknowledged_operations() {
         let before = Left::default();
         for text in [
             "east vote 2\neast entry 0 1\neast entry 1 1\neast entry 2 1\neast snapshot 7",
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn losses_and_mixtures_are_found() {
+    fn check_rejects_lost_writes_and_impossible_states() {
         let before = Left::default();
         for text in [
             "",
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_there_before_the_run_counts() {
+    fn check_requires_the_state_from_earlier_runs() {
         let before = left("west vote 4\nwest purged 9 3\nwest entry 10 3");
         let said = history(&["west begin 0 purge 10 3"]);
         assert_eq!(check(&before, &said, &before), Ok(()));

@@ -222,7 +222,7 @@ async fn turn_reaches_only_media_ports_and_bad_input_ends_one_connection() -> Re
     let _second = soon(async || allocate(&tunnel).await).await?;
     refused(allocate(&tunnel).await, "TURN error 486")?;
     line.bind(site.media(1)).await?;
-    line.send(b"moves the line to a shard").await?;
+    line.send(b"moves the connection to a shard").await?;
     site.closes(line, &[0x40, 0, 0x20, 0], "frame_too_long")
         .await?;
     site.counts(["turn_allocations", ""], |count| count == 1)?;
@@ -296,7 +296,7 @@ async fn only_a_trusted_proxy_names_the_client() -> Result<()> {
     })?;
     ensure!(
         health(&from(7, site.tls(NAME)?)).await.is_err(),
-        "that address has its one place"
+        "that address has reached its connection limit"
     );
     health(&from(8, site.tls(NAME)?)).await
 }
@@ -313,10 +313,10 @@ async fn a_client_is_asked_to_resume_when_the_node_of_its_allocation_dies() -> R
     // This client is asked by the end of its signal connection.
     wait(
         PATIENCE,
-        "the client is asked",
+        "the client is asked to resume",
         || Ok(!guest.is_connected()),
     )?;
-    wait(PATIENCE, "the verdict is the cause", || {
+    wait(PATIENCE, "the node loss triggers the resume", || {
         Ok(site.cluster.nodes[1]
             .log()
             .contains("its TURN allocation is lost"))
@@ -340,7 +340,7 @@ async fn a_stopping_node_relays_until_its_clients_are_asked_to_resume() -> Resul
     hears(&mut guest, &voice, 1).await?;
     site.counts(["flotilla_connections{", "http"], |count| count >= 2)?;
     site.cluster.nodes[0].signal("TERM")?;
-    wait(PATIENCE, "the client is asked", || {
+    wait(PATIENCE, "the client is asked to resume", || {
         Ok(home.log().contains("its TURN allocation is lost"))
     })?;
     refused(allocate(&tunnel).await, "TURN error 508")?;

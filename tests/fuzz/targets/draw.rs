@@ -1,6 +1,6 @@
-//! Reads a fuzzer's bytes as choices. When they are used up every choice is the first one.
+//! Decodes fuzzer input as a sequence of choices. Exhausted input yields zeros.
 
-/// What is left of an input.
+/// The unread part of the fuzzer input.
 pub(crate) struct Draw<'a>(&'a [u8]);
 
 impl<'a> Draw<'a> {
@@ -8,7 +8,7 @@ impl<'a> Draw<'a> {
         Self(bytes)
     }
 
-    /// Whether everything has been used.
+    /// Returns true if the input is exhausted.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -33,7 +33,7 @@ impl<'a> Draw<'a> {
         u32::from(self.u16()) | u32::from(self.u16()) << 16
     }
 
-    /// Below `below`.
+    /// Returns a number in `0..below`.
     pub(crate) fn number(&mut self, below: usize) -> usize {
         usize::from(self.byte()) % below.max(1)
     }
@@ -42,7 +42,7 @@ impl<'a> Draw<'a> {
         &from[self.number(from.len())]
     }
 
-    /// Up to 255 of the input's own bytes.
+    /// Returns a length-prefixed slice of up to 255 bytes.
     pub(crate) fn bytes(&mut self) -> &'a [u8] {
         let length = usize::from(self.byte()).min(self.0.len());
         let (bytes, rest) = self.0.split_at(length);
@@ -50,7 +50,7 @@ impl<'a> Draw<'a> {
         bytes
     }
 
-    /// What is left, as it is.
+    /// Takes all remaining input.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }

@@ -1,9 +1,8 @@
-//! A media engine on a virtual clock between clients and another node, both played from a script.
+//! Fuzzes a media engine on a virtual clock, with scripted clients and a scripted second node.
 //!
-//! What they send is well-formed and authentic, so that it gets past the first checks: ICE checks signed
-//! with the password of the engine's own answer, relay packets sealed with the link's key. Fields,
-//! order, commands and pauses come from the input. What must hold: nothing panics, time goes on, and what
-//! the engine sends is of bounded size.
+//! ICE checks and relay packets are correctly authenticated, so that they reach the engine's logic.
+//! The input chooses fields, order, commands and delays. The engine must not panic, spin on a timer
+//! or send unbounded output.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -26,7 +25,7 @@ use super::draw::Draw;
 const OFFER: &str = include_str!("../../../src/media/peer/sdp/captures/js-happy-07-offer.sdp");
 const TRACKS: [&str; 4] = ["TR_AM", "TR_VC", "TR_x", "TR_y"];
 const PEERS: usize = 4;
-/// Datagrams that a step may lead to.
+/// Maximum number of datagrams that one step may produce.
 const TRANSMITS_MAX: usize = 100_000;
 
 struct World {
@@ -38,7 +37,7 @@ struct World {
     offer: u32,
 }
 
-/// The target.
+/// Entry point of the `engine` fuzz target.
 pub(crate) fn run(bytes: &[u8]) {
     let mut draw = Draw::new(bytes);
     let now = Instant::now();
@@ -187,7 +186,7 @@ impl World {
         self.command(command);
     }
 
-    /// An ICE check that the engine takes for its client's.
+    /// Sends the engine an ICE check with valid credentials.
     fn check(&mut self, draw: &mut Draw<'_>) {
         let peer = draw.number(PEERS);
         let Some((ufrag, password)) = self.ufrags[peer].clone() else {
@@ -198,7 +197,7 @@ impl World {
         self.engine.handle_datagram(self.now, from, &mut check);
     }
 
-    /// A sealed packet of the other node.
+    /// Sends the engine a sealed relay packet from the other node.
     fn relay(&mut self, draw: &mut Draw<'_>) {
         let mut packet = [0; 2048];
         let room = &mut packet[HEAD_LEN..];
@@ -261,7 +260,7 @@ impl World {
                 message::write_status(room, &status)
             }
             _ => {
-                // Whatever the bytes say, under a good seal.
+                // Arbitrary plaintext with valid authentication.
                 let plain = draw.bytes();
                 room[..plain.len()].copy_from_slice(plain);
                 plain.len()
@@ -281,7 +280,7 @@ impl World {
             self.engine.handle_timeout(self.now);
             self.settle();
             turns += 1;
-            assert!(turns < 100_000, "time stands still");
+            assert!(turns < 100_000, "the deadline does not advance");
         }
         self.now = end;
     }
@@ -296,7 +295,7 @@ impl World {
                 sent += 1;
             }
             transmits.clear();
-            assert!(sent < TRANSMITS_MAX, "there is no end to it");
+            assert!(sent < TRANSMITS_MAX, "unbounded output");
             if done {
                 break;
             }
@@ -318,7 +317,7 @@ impl World {
     }
 }
 
-/// A browser's offer, a few lines of it left out or changed.
+/// Returns a browser's SDP offer with a few lines removed or changed.
 fn edited(draw: &mut Draw<'_>) -> String {
     let mut lines: Vec<String> = OFFER.lines().map(ToOwned::to_owned).collect();
     for _ in 0..draw.number(4) {

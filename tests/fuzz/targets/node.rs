@@ -1,5 +1,4 @@
-//! What a node takes from its files and from other nodes: a configuration, and on a virtual clock the
-//! frames of the mesh and the signs of life.
+//! Fuzzes a node's configuration parser and its handling of mesh frames and liveness messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,17 +26,17 @@ use super::draw::Draw;
 
 /// The time of every entry.
 const AT: UnixMillis = UnixMillis(1_700_000_000_000);
-/// The node learns of each entry a second later.
+/// The node's wall clock, one second after the entries' timestamp.
 const WALL: UnixMillis = UnixMillis(AT.0 + 1000);
 
-/// A configuration file, and after a zero byte environment variables, one a line.
+/// Parses a configuration file, followed by a zero byte and one environment variable per line.
 ///
-/// What is valid is read alike again, and has as many media addresses as shards.
+/// A valid configuration must parse deterministically and have one media address per shard.
 pub(crate) fn configuration(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
-    // Which files there are is not the input's.
+    // Skip inputs that may name files, so that results do not depend on the file system.
     if text.to_lowercase().contains("file") {
         return;
     }
@@ -60,17 +59,17 @@ pub(crate) fn configuration(bytes: &[u8]) {
             let again = load().expect("it was read a moment ago");
             assert_eq!(again.cluster.hash(), config.cluster.hash());
         }
-        Err(error) => assert!(!error.to_string().is_empty(), "an error says why"),
+        Err(error) => assert!(!error.to_string().is_empty(), "empty error message"),
     }
 }
 
-/// The nodes besides this one, number 1.
+/// Ids of the peers. The node under test has id 1.
 const OTHERS: [u64; 2] = [2, 3];
 
-/// Participants' names; the last is not there at first.
+/// Participant identities. The last one is not in the room initially.
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// What is at the other end of other nodes' streams.
+/// The node under test, which receives the mesh messages.
 struct Here {
     now: Instant,
     state: State,
@@ -81,7 +80,7 @@ struct Here {
     signs: SignBook,
 }
 
-/// Choices: frames and pings of other nodes, questions, and changes of the state in between.
+/// Interleaves mesh frames, pings, indirect pings and state changes as the input chooses.
 pub(crate) fn mesh(bytes: &[u8]) {
     let mut draw = Draw::new(bytes);
     let mut here = Here::new();
@@ -134,7 +133,7 @@ impl Here {
             command,
             origin: None,
         });
-        // A refusal changes nothing, but counts as a revision all the same.
+        // A rejected command has no events, but still advances the revision.
         let change = Arc::new(Change {
             revision: self.state.revision,
             log_index: self.state.revision.0,
@@ -209,14 +208,14 @@ impl Here {
             9 => self.now += Duration::from_millis(u64::from(draw.u16())),
             10 => self.sign(from, draw),
             _ => {
-                // What is not looked at before it is decoded.
+                // For these message types, only decoding is fuzzed.
                 let bytes = draw.bytes();
                 let _ = (LinkReply::decode(bytes), EnrollRequest::decode(bytes));
             }
         }
     }
 
-    /// A message that may be in order, come again, or be about a state that is not here yet.
+    /// Builds a data message, which may be in order, a duplicate or from a future revision.
     fn data(&self, draw: &mut Draw<'_>) -> Data {
         Data {
             room: "r".to_owned(),
@@ -238,7 +237,7 @@ impl Here {
         }
     }
 
-    /// What another node wants for somebody, who may or may not be at home there.
+    /// Builds a replay request for a participant whose home may differ from the requesting node.
     fn wanted(&self, draw: &mut Draw<'_>) -> Wanted {
         let name = NAMES[draw.number(NAMES.len())];
         Wanted {
@@ -301,7 +300,7 @@ impl Here {
             };
             let late = now + millis(asked.within_ms);
             let found = self.signs.find(&question, late);
-            assert!(found.is_some(), "the time for the answer is over");
+            assert!(found.is_some(), "no result after the timeout");
         }
     }
 }

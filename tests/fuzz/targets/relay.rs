@@ -1,4 +1,4 @@
-//! What media engines say to each other, sealed and plain.
+//! Fuzzes the relay protocol between media engines, as plaintext and as sealed packets.
 
 use flotilla_media::relay::keys::{DirectionKey, End, HEAD_LEN, ReplayWindow, head};
 use flotilla_media::relay::message::{self, Message};
@@ -6,7 +6,7 @@ use flotilla_model::id::{BootId, NodeId};
 
 use super::draw::Draw;
 
-/// A plain message: whatever parses is written and read again.
+/// Checks that a parsed plaintext message can be serialized and parsed again.
 pub(crate) fn plain(bytes: &[u8]) {
     let mut buffer = [0; 4096];
     let Ok(parsed) = message::parse(bytes) else {
@@ -42,7 +42,7 @@ pub(crate) fn plain(bytes: &[u8]) {
     assert!(message::parse(&buffer[..written]).is_ok());
 }
 
-/// Sealed packets, some of them changed on the way, some of them repeated.
+/// Checks that tampered and replayed packets are rejected, and that intact ones open.
 pub(crate) fn sealed(bytes: &[u8]) {
     let mut draw = Draw::new(bytes);
     let end = |node| End {
@@ -64,7 +64,7 @@ pub(crate) fn sealed(bytes: &[u8]) {
         };
         let body = draw.bytes().to_vec();
         let mut packet = vec![0; body.len() + 64];
-        // The plain text stands where the head leaves off.
+        // The plaintext follows the header.
         let start = HEAD_LEN;
         packet[start..start + body.len()].copy_from_slice(&body);
         let length = sender.seal(&mut packet, body.len(), counter);
@@ -80,7 +80,7 @@ pub(crate) fn sealed(bytes: &[u8]) {
                 assert!(!changed, "a changed packet was opened");
                 assert_eq!((opened, plain), (counter, &body[..]));
                 if window.accept(counter).is_ok() {
-                    assert!(accepted.insert(counter), "{counter} was taken twice");
+                    assert!(accepted.insert(counter), "{counter} was accepted twice");
                 }
             }
             Err(_) => assert!(changed, "an intact packet was refused"),

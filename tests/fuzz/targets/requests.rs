@@ -1,5 +1,5 @@
-//! Signal requests from choices: the fields that sessions look at, with values that mostly mean
-//! something.
+//! Generates signal requests from fuzzer input, with mostly valid values in the fields that
+//! sessions read.
 
 use flotilla_signal::proto;
 use flotilla_signal::proto::signal_request::Message as Asked;
@@ -68,7 +68,7 @@ fn subscription(draw: &mut Draw<'_>, tracks: &[String]) -> proto::UpdateSubscrip
     }
 }
 
-/// What a client says that has been somewhere else.
+/// Generates the `SyncState` of a resuming client.
 pub(crate) fn sync_state(draw: &mut Draw<'_>, tracks: &[String]) -> proto::SyncState {
     let channel = |draw: &mut Draw<'_>| proto::DataChannelInfo {
         label: draw
@@ -87,7 +87,7 @@ pub(crate) fn sync_state(draw: &mut Draw<'_>, tracks: &[String]) -> proto::SyncS
     }
 }
 
-/// Any request, or none.
+/// Generates an arbitrary signal request, which may be empty.
 pub(crate) fn any(draw: &mut Draw<'_>, tracks: &[String], identities: &[&str]) -> Option<Asked> {
     let message = match draw.byte() % 20 {
         0 => Asked::Offer(description(draw)),
@@ -151,7 +151,7 @@ pub(crate) fn any(draw: &mut Draw<'_>, tracks: &[String], identities: &[&str]) -
         }),
         17 => return None,
         18 => {
-            // Whatever the bytes say.
+            // Decode raw input bytes as a request.
             let request = flotilla_signal::wire::Codec::new(1 << 20).decode_binary(draw.bytes());
             return request.ok().and_then(|request| request.message);
         }

@@ -1,7 +1,9 @@
-//! A room of sessions on a virtual clock: requests, changes, resumes, takeovers and ticks in any order.
+//! Fuzzes a room's sessions on a virtual clock, with requests, state changes, resumes, takeovers
+//! and timeouts in any order.
 //!
-//! The log is a real state. What must hold: nothing panics, one proposal of a session is under way at a
-//! time, every answer can be encoded, a session that has closed says nothing more, and time goes on.
+//! Commands are applied to the real state machine. A session must not panic, spin on a timer or
+//! emit output after closing. It may have only one proposal in flight, and every response must be
+//! encodable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use super::requests;
 const ROOM: &str = "room";
 const IDENTITIES: [&str; 4] = ["a", "b", "c", "d"];
 const SEATS_MAX: usize = 6;
-/// Outputs that one input may lead to, and timeouts that may be due at one moment.
+/// Maximum number of outputs and timeouts per step, which detects infinite loops.
 const OUTPUTS_MAX: usize = 20_000;
 
 struct Seat {
@@ -49,7 +51,7 @@ struct World {
     config: Arc<SessionConfig>,
     seats: Vec<Seat>,
     proposals: VecDeque<(Option<usize>, RequestId, Command)>,
-    /// Nothing is committed.
+    /// Whether quorum is lost, so that all proposals fail.
     minority: bool,
     outcome_first: bool,
     requests: u128,
@@ -58,7 +60,7 @@ struct World {
     codec: wire::Codec,
 }
 
-/// The target.
+/// Entry point of the `session` fuzz target.
 pub(crate) fn run(bytes: &[u8]) {
     let mut draw = Draw::new(bytes);
     let mut world = World::new();
@@ -130,7 +132,7 @@ impl World {
         self.sit(session);
     }
 
-    /// Whether there is a place, perhaps one that somebody has left.
+    /// Returns true if another session fits, possibly by replacing a closed one.
     fn has_place(&self) -> bool {
         self.seats.len() < SEATS_MAX || self.seats.iter().any(|seat| seat.over)
     }
@@ -153,7 +155,7 @@ impl World {
         let place = &mut self.seats[seat];
         place.session.handle(self.now, input);
         if place.over {
-            assert!(place.session.poll().is_none(), "it has closed");
+            assert!(place.session.poll().is_none(), "output after close");
         }
     }
 
@@ -165,7 +167,7 @@ impl World {
         self.input(seat, Input::Request(Box::new(request)));
     }
 
-    /// Tracks that there are, and one that there is not.
+    /// Returns the sids of all published tracks, plus one unknown sid.
     fn tracks(&self) -> Vec<String> {
         let room = self.state.rooms.get(&RoomName::from(ROOM));
         let mut tracks: Vec<String> = room
@@ -293,7 +295,7 @@ impl World {
         self.sit(session);
     }
 
-    /// A change by somebody who is not a session.
+    /// Proposes a command from outside the sessions, such as a server API call.
     fn outside(&mut self, draw: &mut Draw<'_>) {
         let room = RoomName::from(ROOM);
         let identity = Identity::from(*draw.pick(&IDENTITIES));
@@ -402,7 +404,7 @@ impl World {
         }
     }
 
-    /// Time passes; sessions are woken when they asked for it.
+    /// Advances the clock and fires the sessions' timeouts.
     fn time(&mut self, by: Duration) {
         let end = self.now + by;
         loop {
@@ -438,7 +440,7 @@ impl World {
         self.settle_more();
     }
 
-    /// Carries out outputs until there are none.
+    /// Handles session outputs and commits proposals until none are left.
     fn settle_more(&mut self) {
         loop {
             let mut idle = true;
@@ -446,7 +448,7 @@ impl World {
                 while let Some(output) = self.seats[seat].session.poll() {
                     idle = false;
                     self.outputs += 1;
-                    assert!(self.outputs < OUTPUTS_MAX, "there is no end to it");
+                    assert!(self.outputs < OUTPUTS_MAX, "unbounded output");
                     self.carry_out(seat, output);
                 }
             }
@@ -462,7 +464,7 @@ impl World {
 
     fn carry_out(&mut self, seat: usize, output: Output) {
         let place = &mut self.seats[seat];
-        assert!(!place.over, "it has closed and says {output:?}");
+        assert!(!place.over, "output after close: {output:?}");
         match output {
             Output::Reply(response) => {
                 let _ = self.codec.encode(&response);

@@ -1,9 +1,8 @@
-//! The store on a simulated disk: appends, cuts of the log, votes, snapshots, power cuts in the middle of
-//! all that; and in the end, bytes changed by hand.
+//! Fuzzes the store on a simulated disk. Power cuts interrupt appends, truncations, votes and
+//! snapshots. Finally, bytes on the disk are corrupted.
 //!
-//! Through power cuts nothing acknowledged may be missing, whatever was not may be there or not, and
-//! nothing else may appear. Changed bytes may be found out or be of no account, but never give an entry
-//! that nobody wrote.
+//! Acknowledged writes must survive a power cut, and unacknowledged ones may. Neither a power cut
+//! nor corruption may produce an entry that was never written.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +13,10 @@ use tokio::runtime::Runtime;
 
 use super::draw::Draw;
 
-/// Everything that was ever to be written, by term and index.
+/// The payloads of all attempted appends, by term and index.
 type Written = BTreeMap<(u64, u64), Vec<String>>;
 
-/// What a group has to have.
+/// The expected contents of a Raft group's store.
 #[derive(Clone, Default, PartialEq, Debug)]
 struct Expected {
     entries: BTreeMap<u64, (u64, String)>,
@@ -33,7 +32,7 @@ impl Expected {
     }
 }
 
-/// The target.
+/// Entry point of the `store` fuzz target.
 pub(crate) fn run(bytes: &[u8]) {
     thread_local! {
         static RUNTIME: Runtime = tokio::runtime::Builder::new_current_thread()
@@ -59,7 +58,7 @@ fn open(disk: &SimulatedDisk) -> Result<(Storage, Probe), String> {
 async fn play(mut draw: Draw<'_>) {
     let disk = SimulatedDisk::new(u64::from(draw.u16()));
     let mut expected = Expected::default();
-    // What may be there as well: an operation that the power went in.
+    // The other valid state: the result of the operation that the power cut interrupted.
     let mut perhaps = expected.clone();
     let mut seen = Written::new();
     for _ in 0..64 {
@@ -101,7 +100,7 @@ async fn play(mut draw: Draw<'_>) {
         }
         disk.halt();
         disk.power_on();
-        // What was uncertain is decided by now, one way or the other.
+        // Recovery decides whether the interrupted operation took effect.
         if let Ok((storage, mut probe)) = open(&disk) {
             check(&mut probe, &expected, &perhaps, true).await;
             expected = found(&mut probe, &expected, &perhaps).await;
@@ -114,8 +113,8 @@ async fn play(mut draw: Draw<'_>) {
     tamper(&mut draw, &disk, &seen).await;
 }
 
-/// Letters that no other entry has. A sector that two torn records have in common would make either of them whole,
-/// which does no harm, but is not what is looked for here.
+/// Returns a payload that is unique to one entry. With identical sectors, one torn record could
+/// complete another, which is harmless but would fail the check.
 fn filler(of: u64, size: usize) -> String {
     let mut random = of;
     let letters = std::iter::repeat_with(|| {
@@ -128,7 +127,7 @@ fn filler(of: u64, size: usize) -> String {
     letters.take(size).collect()
 }
 
-/// One thing; whether to go on with the same store.
+/// Performs one random operation. Returns false if the store should be reopened.
 async fn operation(
     draw: &mut Draw<'_>,
     probe: &mut Probe,
@@ -161,7 +160,7 @@ async fn operation(
             let id = after.entries.get(&keep).map(|(term, _)| (*term, keep));
             if id.is_some() {
                 after.entries.retain(|index, _| *index <= keep);
-                // What comes instead is of another term.
+                // Entries that replace the truncated ones need a new term.
                 after.vote = Some(after.vote.unwrap_or(1) + 1);
                 let term = after.vote.unwrap_or(1);
                 probe.vote(term).await?;
@@ -198,7 +197,7 @@ async fn operation(
     Ok(true)
 }
 
-/// What there is lies between what has to be and what may be.
+/// Checks the store's contents against the acknowledged state and the interrupted operation.
 async fn check(probe: &mut Probe, expected: &Expected, perhaps: &Expected, alive: bool) {
     let contents = match probe.contents().await {
         Ok(contents) => contents,
@@ -215,7 +214,7 @@ async fn check(probe: &mut Probe, expected: &Expected, perhaps: &Expected, alive
     let lasts = [expected.last(), perhaps.last()];
     assert!(lasts.contains(&last), "{last} is none of {lasts:?}");
     for (index, (term, text)) in &expected.entries {
-        // A cut of the log that nobody answered for may have happened.
+        // An unacknowledged truncation may have taken effect.
         let kept = perhaps.entries.get(index) == Some(&(*term, text.clone()));
         let found = contents.entries.iter().find(|entry| entry.index == *index);
         match found {
@@ -228,11 +227,11 @@ async fn check(probe: &mut Probe, expected: &Expected, perhaps: &Expected, alive
             let known_entry = known.entries.get(&entry.index);
             known_entry == Some(&(entry.term, entry.text.clone())) || entry.index <= known.purged
         });
-        assert!(known, "nobody wrote {}.{}", entry.term, entry.index);
+        assert!(known, "entry {}.{} was never written", entry.term, entry.index);
     }
 }
 
-/// What was decided.
+/// Reads the recovered state and checks its snapshot.
 async fn found(probe: &mut Probe, expected: &Expected, perhaps: &Expected) -> Expected {
     let contents = probe.contents().await.expect("it was read before");
     let purged = contents.purged.map_or(0, |(_, index)| index);
@@ -277,7 +276,7 @@ async fn tamper(draw: &mut Draw<'_>, disk: &SimulatedDisk, seen: &Written) {
                 bytes[at..end].copy_from_slice(&new[..end - at]);
             }
             _ => {
-                // A block somewhere else.
+                // Copy a block to another offset, like a misdirected write.
                 let from = (draw.u16() as usize * 512) % bytes.len();
                 let end = bytes.len().min(from + 4096);
                 let block = bytes[from..end].to_vec();
@@ -298,6 +297,6 @@ async fn tamper(draw: &mut Draw<'_>, disk: &SimulatedDisk, seen: &Written) {
     for entry in contents.entries {
         let known = seen.get(&(entry.term, entry.index));
         let known = known.is_some_and(|known| known.contains(&entry.text));
-        assert!(known, "nobody wrote {}.{}", entry.term, entry.index);
+        assert!(known, "entry {}.{} was never written", entry.term, entry.index);
     }
 }
