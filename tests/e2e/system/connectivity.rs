@@ -150,7 +150,7 @@ async fn health(tunnel: &Tunnel) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn media_and_data_flow_on_every_path_of_every_shard() -> Result<()> {
+async fn media_and_data_flow_over_ice_tcp_and_turn_on_every_shard() -> Result<()> {
     let site = Site::start(&json!({}))?;
     for room in ["a", "b"] {
         let mut witness = site.join(2, [room, "witness"], None).await?;
@@ -196,7 +196,7 @@ async fn media_and_data_flow_on_every_path_of_every_shard() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn turn_reaches_only_media_ports_and_bad_input_ends_one_connection() -> Result<()> {
+async fn turn_relays_only_to_media_ports_and_closes_connections_on_bad_input() -> Result<()> {
     let site = Site::start(
         &json!({ "turn": { "per_user_relay_allocation_limit": 2 }, "limit": { "request_timeout": "3s" } }),
     )?;
@@ -243,7 +243,7 @@ async fn turn_reaches_only_media_ports_and_bad_input_ends_one_connection() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_renewed_certificate_is_used_and_a_broken_one_is_not() -> Result<()> {
+async fn certificate_reload_accepts_a_renewal_and_ignores_an_invalid_key() -> Result<()> {
     let site = Site::start(&json!({}))?;
     let (old, new) = (site.tls(NAME)?, site.tls("new.test")?);
     refused(health(&new).await, "UnrecognisedName")?;
@@ -263,7 +263,7 @@ async fn a_renewed_certificate_is_used_and_a_broken_one_is_not() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_trusted_proxy_names_the_client() -> Result<()> {
+async fn proxy_protocol_header_is_accepted_only_from_trusted_proxies() -> Result<()> {
     let from = |last: u8, tunnel| Tunnel {
         proxy_header: format!("PROXY TCP4 192.0.2.{last} 127.0.0.1 9 443\r\n"),
         ..tunnel
@@ -302,7 +302,7 @@ async fn only_a_trusted_proxy_names_the_client() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_is_asked_to_resume_when_the_node_of_its_allocation_dies() -> Result<()> {
+async fn client_is_asked_to_resume_when_its_turn_node_dies() -> Result<()> {
     let mut site = Site::start(&json!({}))?;
     site.login(&site.join(2, ["room", "first"], None).await?)
         .await?;
@@ -324,7 +324,7 @@ async fn a_client_is_asked_to_resume_when_the_node_of_its_allocation_dies() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopping_node_relays_until_its_clients_are_asked_to_resume() -> Result<()> {
+async fn stopping_turn_node_keeps_relaying_while_clients_are_asked_to_resume() -> Result<()> {
     let site = Site::start(&json!({}))?;
     let anna = site.join(2, ["room", "anna"], None).await?;
     let tunnel = site.login(&anna).await?;
