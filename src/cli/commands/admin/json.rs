@@ -1,8 +1,14 @@
-//! Renders admin responses as JSON. Enum values appear as names.
+//! Renders admin responses for `--json`.
+//!
+//! The output is not ProtoJSON: 64-bit integers are numbers, absent fields are `null`, and enum values
+//! are short lowercase names. [`render`] derives it from the descriptors of `admin.proto`.
 
-use flotilla_node::api::admin::proto;
+use std::sync::LazyLock;
+
 use flotilla_node::api::admin::proto::event::What;
 use flotilla_node::api::admin::proto::watch_response::Message;
+use flotilla_node::api::admin::{DESCRIPTORS, proto};
+use prost_reflect::{DescriptorPool, DynamicMessage, Kind, ReflectMessage as _, Value as Field};
 use serde_json::{Map, Value, json};
 
 use super::client::{List, StatusView};
@@ -66,40 +72,19 @@ pub(super) fn role(member: &proto::Member) -> &'static str {
 }
 
 pub(super) fn nodes(response: &proto::ListNodesResponse) -> Value {
-    json!({
-        "nodes": response.nodes.iter().map(node).collect::<Vec<_>>(),
-        "position": position(response.position),
-    })
+    render("ListNodesResponse", response)
 }
 
 pub(super) fn takeovers(list: &List<proto::Takeover>) -> Value {
     json!({
-        "takeovers": list.entries.iter().map(takeover).collect::<Vec<_>>(),
+        "takeovers": render_all("Takeover", &list.entries),
         "position": position(list.position),
-    })
-}
-
-fn takeover(takeover: &proto::Takeover) -> Value {
-    json!({
-        "number": takeover.number,
-        "room": takeover.room,
-        "sid": takeover.sid,
-        "cause": takeover.cause,
-        "from": takeover.from,
-        "to": takeover.to,
-        "epoch": takeover.epoch,
-        "heard_at_ms": takeover.heard_at_ms,
-        "detected_at_ms": takeover.detected_at_ms,
-        "decided_at_ms": takeover.decided_at_ms,
-        "adopted_at_ms": takeover.adopted_at_ms,
-        "adoption": (!takeover.adoption.is_empty()).then_some(&takeover.adoption),
-        "first_packet_at_ms": takeover.first_packet_at_ms,
     })
 }
 
 pub(super) fn rooms(rooms: &[proto::Room], at: Option<proto::Position>) -> Value {
     json!({
-        "rooms": rooms.iter().map(room).collect::<Vec<_>>(),
+        "rooms": render_all("Room", rooms),
         "position": position(at),
     })
 }
@@ -113,12 +98,13 @@ pub(super) fn whole_room(
     let routes: Vec<Value> = tracks
         .entries
         .iter()
-        .flat_map(|track| track.routes.iter().map(route))
+        .flat_map(|track| &track.routes)
+        .map(|route| render("Route", route))
         .collect();
     json!({
-        "room": room(shown),
-        "participants": participants.entries.iter().map(participant).collect::<Vec<_>>(),
-        "tracks": tracks.entries.iter().map(track).collect::<Vec<_>>(),
+        "room": render("Room", shown),
+        "participants": render_all("Participant", &participants.entries),
+        "tracks": render_all("Track", &tracks.entries),
         "routes": routes,
         "position": position(at),
     })
@@ -126,7 +112,7 @@ pub(super) fn whole_room(
 
 pub(super) fn participants(list: &List<proto::Participant>) -> Value {
     json!({
-        "participants": list.entries.iter().map(participant).collect::<Vec<_>>(),
+        "participants": render_all("Participant", &list.entries),
         "room_version": list.room_version,
         "position": position(list.position),
     })
@@ -134,7 +120,7 @@ pub(super) fn participants(list: &List<proto::Participant>) -> Value {
 
 pub(super) fn tracks(list: &List<proto::Track>) -> Value {
     json!({
-        "tracks": list.entries.iter().map(track).collect::<Vec<_>>(),
+        "tracks": render_all("Track", &list.entries),
         "room_version": list.room_version,
         "position": position(list.position),
     })
@@ -142,43 +128,14 @@ pub(super) fn tracks(list: &List<proto::Track>) -> Value {
 
 pub(super) fn routes(list: &List<proto::Route>) -> Value {
     json!({
-        "routes": list.entries.iter().map(route).collect::<Vec<_>>(),
+        "routes": render_all("Route", &list.entries),
         "room_version": (list.room_version > 0).then_some(list.room_version),
         "position": position(list.position),
     })
 }
 
 pub(super) fn regions(response: &proto::ListRegionsResponse) -> Value {
-    let regions = response.regions.iter().map(|region| {
-        json!({
-            "name": region.name,
-            "status": region_status(region.status()),
-            "term": region.term,
-            "own": region.own,
-            "url": region.url,
-            "nodes": region.nodes,
-            "participants": region.participants,
-            "round_trips_ms": region.round_trips_ms,
-            "silent": region.silent,
-            "leader": region.leader,
-            "raft_term": region.raft_term,
-            "import_lag": region.import_lag,
-            "export_lag": region.export_lag,
-        })
-    });
-    let conflicts = response.conflicts.iter().map(|conflict| {
-        json!({
-            "room": conflict.room,
-            "setting": conflict.setting,
-            "value": conflict.value,
-            "written_at_ms": conflict.written_at_ms,
-        })
-    });
-    json!({
-        "regions": regions.collect::<Vec<_>>(),
-        "conflicts": conflicts.collect::<Vec<_>>(),
-        "position": position(response.position),
-    })
+    render("ListRegionsResponse", response)
 }
 
 pub(super) fn region_status(status: proto::RegionStatus) -> String {
@@ -205,19 +162,11 @@ pub(super) fn snapshot(response: &proto::TriggerSnapshotResponse) -> Value {
 }
 
 pub(super) fn leader(response: &proto::TransferLeaderResponse) -> Value {
-    json!({
-        "leader": response.leader,
-        "term": response.term,
-        "position": position(response.position),
-    })
+    render("TransferLeaderResponse", response)
 }
 
 pub(super) fn removed(response: &proto::RemoveNodeResponse) -> Value {
-    json!({
-        "was_member": response.was_member,
-        "was_registered": response.was_registered,
-        "position": position(response.position),
-    })
+    render("RemoveNodeResponse", response)
 }
 
 pub(super) fn done(at: Option<proto::Position>, room_version: Option<u64>) -> Value {
@@ -232,10 +181,10 @@ pub(super) fn message(message: &Message) -> Value {
     match message {
         Message::Snapshot(snapshot) => json!({
             "snapshot": {
-                "nodes": snapshot.nodes.iter().map(node).collect::<Vec<_>>(),
-                "rooms": snapshot.rooms.iter().map(room).collect::<Vec<_>>(),
-                "participants": snapshot.participants.iter().map(participant).collect::<Vec<_>>(),
-                "tracks": snapshot.tracks.iter().map(track).collect::<Vec<_>>(),
+                "nodes": render_all("Node", &snapshot.nodes),
+                "rooms": render_all("Room", &snapshot.rooms),
+                "participants": render_all("Participant", &snapshot.participants),
+                "tracks": render_all("Track", &snapshot.tracks),
                 "more": snapshot.more,
             },
             "position": position(snapshot.position),
@@ -252,9 +201,11 @@ pub(super) fn message(message: &Message) -> Value {
 }
 
 fn event(event: &proto::Event) -> Value {
-    let (kind, what) = match &event.what {
-        None => ("unknown", Value::Null),
-        Some(what) => (kind(what), content(what)),
+    let kind = event.what.as_ref().map_or("unknown", kind);
+    let what = match &event.what {
+        Some(What::NodeRemoved(id)) => json!({ "id": id }),
+        Some(What::SubscriptionsChanged(identity)) => json!({ "identity": identity }),
+        _ => render("Event", event)[kind].take(),
     };
     let mut object = Map::new();
     object.insert("event".to_owned(), kind.into());
@@ -287,191 +238,95 @@ pub(super) fn kind(what: &What) -> &'static str {
     }
 }
 
-fn content(what: &What) -> Value {
-    match what {
-        What::NodeChanged(changed) => node(changed),
-        What::NodeRemoved(id) => json!({ "id": id }),
-        What::RoomCreated(changed) | What::RoomUpdated(changed) | What::RoomClosed(changed) => {
-            room(changed)
+fn position(position: Option<proto::Position>) -> Value {
+    position.map(|it| render("Position", &it)).into()
+}
+
+fn render_all(name: &str, messages: &[impl prost::Message]) -> Value {
+    messages.iter().map(|it| render(name, it)).collect()
+}
+
+/// Renders a message whose type has the given `name` in `admin.proto`.
+fn render(name: &str, message: &impl prost::Message) -> Value {
+    static POOL: LazyLock<DescriptorPool> =
+        LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("valid descriptors"));
+    let descriptor = POOL.get_message_by_name(&format!("flotilla.admin.v1.{name}"));
+    let mut dynamic = DynamicMessage::new(descriptor.expect("a message of admin.proto"));
+    dynamic.transcode_from(message).expect("a matching type");
+    render_message(&dynamic)
+}
+
+fn render_message(message: &DynamicMessage) -> Value {
+    let descriptor = message.descriptor();
+    let mut object = Map::new();
+    for field in descriptor.fields() {
+        let is_set = message.has_field(&field) || !field.supports_presence();
+        let value = is_set.then(|| render_field(&message.get_field(&field), &field.kind()));
+        object.insert(field.name().to_owned(), value.into());
+    }
+    match descriptor.name() {
+        "Node" => {
+            object["boot"] = object["boot"]
+                .as_u64()
+                .map(|id| format!("{id:016x}"))
+                .into()
         }
-        What::ParticipantJoined(changed)
-        | What::ParticipantUpdated(changed)
-        | What::ParticipantMoved(changed) => participant(changed),
-        What::ParticipantLeft(left) => json!({
-            "participant": left.participant.as_ref().map(participant),
-            "reason": name(left.reason().as_str_name(), "LEAVE_REASON_"),
-        }),
-        What::TrackPublished(changed)
-        | What::TrackUpdated(changed)
-        | What::TrackUnpublished(changed) => track(changed),
-        What::SubscriptionsChanged(identity) => json!({ "identity": identity }),
-        What::SubscriptionPermissionChanged(changed) => json!({
-            "publisher": changed.publisher,
-            "subscriber": changed.subscriber,
-            "track": changed.track,
-            "allowed": changed.allowed,
-        }),
-        What::RoutesChanged(changed) => json!({
-            "routes": changed.routes.iter().map(route).collect::<Vec<_>>(),
-            "count": changed.count,
-        }),
+        "Takeover" if object["adoption"] == "" => object["adoption"] = Value::Null,
+        "Participant" => {
+            let client = json!({
+                "sdk": object.remove("client_sdk"),
+                "version": object.remove("client_version"),
+                "platform": object.remove("client_platform"),
+                "single_peer_connection": object.remove("single_peer_connection"),
+            });
+            object.insert("client".to_owned(), client);
+        }
+        _ => {}
+    }
+    Value::Object(object)
+}
+
+fn render_field(value: &Field, kind: &Kind) -> Value {
+    match value {
+        Field::Bool(value) => json!(value),
+        Field::I32(value) => json!(value),
+        Field::I64(value) => json!(value),
+        Field::U32(value) => json!(value),
+        Field::U64(value) => json!(value),
+        Field::F32(value) => json!(value),
+        Field::F64(value) => json!(value),
+        Field::String(value) => json!(value),
+        Field::Bytes(value) => json!(value[..]),
+        Field::EnumNumber(number) => enum_name(*number, kind).into(),
+        Field::Message(message) => render_message(message),
+        Field::List(items) => {
+            let is_known = |item: &&Field| match (item, kind) {
+                (Field::EnumNumber(number), Kind::Enum(all)) => all.get_value(*number).is_some(),
+                _ => true,
+            };
+            let known = items.iter().filter(is_known);
+            known.map(|item| render_field(item, kind)).collect()
+        }
+        Field::Map(entries) => {
+            let entry = kind.as_message().expect("a map has an entry type");
+            let kind = entry.map_entry_value_field().kind();
+            let pairs = entries.iter().map(|(key, value)| {
+                let key = match render_field(&key.clone().into(), &kind) {
+                    Value::String(text) => text,
+                    number => number.to_string(),
+                };
+                (key, render_field(value, &kind))
+            });
+            pairs.collect()
+        }
     }
 }
 
-fn position(position: Option<proto::Position>) -> Value {
-    position.map_or(Value::Null, |position| {
-        json!({
-            "node": position.node,
-            "log_index": position.log_index,
-            "revision": position.revision,
-            "applied_at_ms": position.applied_at_ms,
-        })
-    })
-}
-
-fn node(node: &proto::Node) -> Value {
-    json!({
-        "id": node.id,
-        "region": node.region,
-        "state": name(node.state().as_str_name(), "NODE_STATE_"),
-        "boot": format!("{:016x}", node.boot),
-        "cluster_address": node.cluster_address,
-        "admin_address": node.admin_address,
-        "client_url": node.client_url,
-        "relay_addresses": node.relay_addresses,
-        "capacity": node.capacity,
-        "version": node.version,
-        "participants": node.participants,
-        "rooms": node.rooms,
-    })
-}
-
-fn room(room: &proto::Room) -> Value {
-    json!({
-        "name": room.name,
-        "sid": room.sid,
-        "version": room.version,
-        "metadata": room.metadata,
-        "created_at_ms": room.created_at_ms,
-        "close_at_ms": room.close_at_ms,
-        "participants": room.participants,
-        "tracks": room.tracks,
-        "routes": room.routes,
-        "homes": room.homes.iter().map(|(node, count)| (node.to_string(), *count)).collect::<std::collections::BTreeMap<_, _>>(),
-        "empty_timeout_ms": room.empty_timeout_ms,
-        "departure_timeout_ms": room.departure_timeout_ms,
-        "max_participants": room.max_participants,
-        "tags": room.tags,
-    })
-}
-
-fn participant(participant: &proto::Participant) -> Value {
-    let paths = participant
-        .paths
-        .iter()
-        .map(|path| json!({ "kind": path.kind, "address": path.address }));
-    json!({
-        "identity": participant.identity,
-        "sid": participant.sid,
-        "name": participant.name,
-        "metadata": participant.metadata,
-        "attributes": participant.attributes,
-        "kind": participant.kind,
-        "state": name(participant.state().as_str_name(), "PARTICIPANT_STATE_"),
-        "joined_at_ms": participant.joined_at_ms,
-        "activate_by_ms": participant.activate_by_ms,
-        "version": participant.version,
-        "permission": participant.permission.as_ref().map(permission),
-        "auto_subscribe": participant.auto_subscribe,
-        "tracks": participant.tracks,
-        "home": participant.home,
-        "epoch": participant.epoch,
-        "paths": paths.collect::<Vec<_>>(),
-        "client": {
-            "sdk": participant.client_sdk,
-            "version": participant.client_version,
-            "platform": participant.client_platform,
-            "single_peer_connection": participant.single_peer_connection,
-        },
-    })
-}
-
-fn permission(permission: &proto::Permission) -> Value {
-    let sources: Vec<String> = permission
-        .can_publish_sources()
-        .map(|source| name(source.as_str_name(), "TRACK_SOURCE_"))
-        .collect();
-    json!({
-        "can_subscribe": permission.can_subscribe,
-        "can_publish": permission.can_publish,
-        "can_publish_data": permission.can_publish_data,
-        "can_publish_sources": sources,
-        "hidden": permission.hidden,
-        "recorder": permission.recorder,
-        "can_update_metadata": permission.can_update_metadata,
-        "agent": permission.agent,
-        "can_subscribe_metrics": permission.can_subscribe_metrics,
-    })
-}
-
-fn track(track: &proto::Track) -> Value {
-    let layer = |layer: &proto::Layer| {
-        json!({
-            "rid": layer.rid,
-            "ssrc": layer.ssrc,
-            "width": layer.width,
-            "height": layer.height,
-            "bitrate_bps": layer.bitrate_bps,
-        })
-    };
-    let codec = |codec: &proto::Codec| {
-        json!({
-            "mime": codec.mime,
-            "mid": codec.mid,
-            "layers": codec.layers.iter().map(layer).collect::<Vec<_>>(),
-        })
-    };
-    json!({
-        "sid": track.sid,
-        "publisher": track.publisher,
-        "kind": name(track.kind().as_str_name(), "TRACK_KIND_"),
-        "source": name(track.source().as_str_name(), "TRACK_SOURCE_"),
-        "name": track.name,
-        "muted": track.muted,
-        "announced": track.announced,
-        "simulcast": track.simulcast,
-        "width": track.width,
-        "height": track.height,
-        "codecs": track.codecs.iter().map(codec).collect::<Vec<_>>(),
-        "home": track.home,
-        "routes": track.routes.iter().map(route).collect::<Vec<_>>(),
-    })
-}
-
-fn route(route: &proto::Route) -> Value {
-    json!({
-        "room": route.room,
-        "track": route.track,
-        "publisher": route.publisher,
-        "kind": name(route.kind().as_str_name(), "TRACK_KIND_"),
-        "from": route.from,
-        "to": route.to,
-        "from_region": route.from_region,
-        "to_region": route.to_region,
-        "epoch": route.epoch,
-        "room_version": route.room_version,
-        "live": route.live.as_ref().map(counters),
-    })
-}
-
-fn counters(live: &proto::RelayCounters) -> Value {
-    json!({
-        "side": name(live.side().as_str_name(), "RELAY_SIDE_"),
-        "active": live.active,
-        "wanted": name(live.wanted().as_str_name(), "QUALITY_"),
-        "packets": live.packets,
-        "payload_bytes": live.payload_bytes,
-        "packets_repaired": live.packets_repaired,
-        "packets_lost": live.packets_lost,
-    })
+/// Returns an enum value's name without the prefix of its type. Unknown numbers map to the default.
+fn enum_name(number: i32, kind: &Kind) -> Option<String> {
+    let values = kind.as_enum()?;
+    let default = values.default_value();
+    let prefix = default.name().trim_end_matches(|letter| letter != '_');
+    let value = values.get_value(number);
+    Some(name(value.as_ref().unwrap_or(&default).name(), prefix))
 }
