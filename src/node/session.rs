@@ -712,6 +712,9 @@ impl Task {
 
     async fn order(&mut self, command: signal_media::Command) {
         self.attach().await;
+        if matches!(command, signal_media::Command::CreatePeers { .. }) {
+            self.node.takeover.stop_enforcing(self.key).await;
+        }
         let may_be_lost = matches!(
             command,
             signal_media::Command::SendData {

@@ -28,12 +28,14 @@ use crate::shard::ShardHandle;
 pub(crate) mod checkpoint;
 mod cipher;
 pub mod claim;
+mod enforce;
 mod floating;
 pub mod history;
 pub(crate) mod proxy;
 pub mod store;
 
 use cipher::SnapshotCipher;
+use enforce::{Enforcers, RestoredMedia};
 use history::History;
 use store::Store;
 
@@ -48,6 +50,7 @@ pub struct Takeover {
     group: Group,
     hub: Hub,
     cipher: SnapshotCipher,
+    enforcers: Enforcers,
     /// The takeover state of each participant.
     pub store: Store,
     /// The floating IPs that this node holds.
@@ -71,6 +74,7 @@ impl Takeover {
             group,
             hub,
             cipher: SnapshotCipher::new(secret),
+            enforcers: Enforcers::default(),
             store: Store::new(node),
             floating_ips: Default::default(),
             history,
@@ -106,12 +110,19 @@ impl SessionRef {
         participant: &Participant,
         proxy: Option<NodeId>,
         connections: Vec<(Target, ParsedSnapshot)>,
-    ) {
+    ) -> RestoredMedia {
+        let mut media = RestoredMedia::new(participant);
         let client = &participant.client;
         let single = client.single_peer_connection;
         for (target, snapshot) in connections {
+            let peer = self.key.peer(target);
+            media.subscribed.extend(
+                snapshot
+                    .subscribed_tracks()
+                    .map(|track| (peer, track.clone())),
+            );
             let restore = Command::RestorePeer {
-                peer: self.key.peer(target),
+                peer,
                 role: match target {
                     _ if single => PeerRole::Single,
                     Target::Publisher => PeerRole::Publisher,
@@ -132,5 +143,6 @@ impl SessionRef {
             };
             self.shard.command(publish).await;
         }
+        media
     }
 }

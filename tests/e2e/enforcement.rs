@@ -18,7 +18,12 @@ const IDLE: Duration = Duration::from_secs(1);
 
 async fn join(cluster: &Cluster, node: usize, identity: &str) -> Result<Client> {
     let token = token::join(ROOM, identity, &json!({}));
-    Client::connect(Options::new(&cluster.nodes[node].url, token)).await
+    let options = Options::new(&cluster.nodes[node].url, token);
+    Client::connect(Options {
+        stays: true,
+        ..options
+    })
+    .await
 }
 
 fn api(cluster: &Cluster, method: &str, mut body: Value) -> Result<()> {
@@ -122,5 +127,36 @@ async fn revoking_subscribe_or_source_permission_stops_audio() -> Result<()> {
         listener.leave().await;
     }
     speaker.leave().await;
+    cluster.stop()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_connections_obey_mutes_and_permissions_before_the_client_resumes() -> Result<()> {
+    let mut cluster = crate::floating::cluster()?;
+    let speaker = join(&cluster, 2, "speaker").await?;
+    let mut revoked = join(&cluster, 2, "revoked").await?;
+    let mut listener = join(&cluster, 2, "listener").await?;
+    let sid = publish(&speaker).await?;
+    // Two seconds of audio give the standbys time to store a checkpoint.
+    for _ in 0..100 {
+        until_speech(&mut revoked).await?;
+        until_speech(&mut listener).await?;
+    }
+    cluster.nodes[2].kill()?;
+    let drained = std::time::Instant::now() + IDLE;
+    for client in [&mut revoked, &mut listener] {
+        while until_speech(client).await?[0].at < drained {}
+    }
+
+    let update = json!({ "identity": "revoked", "permission": { "can_subscribe": false } });
+    api(&cluster, "UpdateParticipant", update)?;
+    until_idle(&mut revoked).await?;
+    while listener.packets.try_recv().is_ok() {}
+    until_speech(&mut listener).await?;
+    let mute = json!({ "identity": "speaker", "track_sid": sid, "muted": true });
+    api(&cluster, "MutePublishedTrack", mute)?;
+    until_idle(&mut listener).await?;
+    // The audio must not have stopped merely because the resume timeout removed the speaker.
+    api(&cluster, "GetParticipant", json!({ "identity": "speaker" }))?;
     cluster.stop()
 }

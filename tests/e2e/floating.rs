@@ -16,7 +16,7 @@ const ROOM: &str = "floating";
 /// Timeout for each step, long enough for a loaded two-core machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-fn cluster() -> Result<Cluster> {
+pub(crate) fn cluster() -> Result<Cluster> {
     let place = |id: u8| Place {
         address: IpAddr::V4(Ipv4Addr::new(127, 0, 0, 10 + id)),
         floating: Some(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 20 + id))),

@@ -54,6 +54,13 @@ pub struct ParsedSnapshot {
     pub(crate) descriptions: (Parsed, Parsed),
 }
 
+impl ParsedSnapshot {
+    /// Returns the tracks that the connection sends to its client.
+    pub fn subscribed_tracks(&self) -> impl Iterator<Item = &flotilla_model::id::TrackSid> {
+        self.path.streams.iter().map(|stream| &stream.track)
+    }
+}
+
 impl ConnectionSnapshot {
     /// Parses the descriptions, which is too slow for the engine's thread. Returns `None` if the
     /// path or the descriptions are missing.

@@ -194,7 +194,8 @@ impl Takeover {
         if let Some(participant) = session.participant(&state)
             && participant.home == self.node
         {
-            session.restore(participant, Some(proxy), snapshots).await;
+            let media = session.restore(participant, Some(proxy), snapshots).await;
+            self.start_enforcing(session.clone(), media);
         }
         true
     }

@@ -135,7 +135,8 @@ impl Takeover {
         let (inbox, receiver) = Inbox::new();
         let attach = Order::Attach(session.key, session.sid.clone(), inbox);
         session.shard.send(attach).await;
-        session.restore(participant, None, snapshots).await;
+        let media = session.restore(participant, None, snapshots).await;
+        self.start_enforcing(session.clone(), media);
         info!(room = %session.room, participant = %session.sid, epoch = session.epoch.0, "session restored on a floating IP");
         tokio::spawn(self.clone().checkpoint_until_resume(session, receiver));
     }

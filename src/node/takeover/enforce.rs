@@ -1,0 +1,128 @@
+//! Enforces mutes and permissions on restored connections until a session controls them.
+//!
+//! A restored connection carries media before its client resumes, with the subscriptions of an older
+//! snapshot. One task per participant follows the room state in that interval.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use flotilla_media::command::{Command, PeerId, Settings};
+use flotilla_model::State;
+use flotilla_model::id::TrackSid;
+use flotilla_model::participant::Participant;
+use flotilla_model::placement::is_subscribed;
+use flotilla_model::room::Room;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::{SessionRef, Takeover};
+use crate::peers::SessionKey;
+
+type Tasks = HashMap<SessionKey, (oneshot::Sender<()>, JoinHandle<()>)>;
+
+/// The running enforcement tasks. A restore starts a task and a session stops it, hence the lock.
+#[derive(Default)]
+pub(super) struct Enforcers(Mutex<Tasks>);
+
+impl Enforcers {
+    fn lock(&self) -> MutexGuard<'_, Tasks> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Takeover {
+    /// Starts enforcing the room state on restored connections.
+    pub(super) fn start_enforcing(&self, session: SessionRef, mut media: RestoredMedia) {
+        let (group, node, key) = (self.group.clone(), self.node, session.key);
+        let (stop, mut stopped) = oneshot::channel();
+        let task = tokio::spawn(async move {
+            let room_in = |state: &State| state.rooms.get(&session.room).map(Arc::clone);
+            let mut is_last_pass = false;
+            while let Some(room) = room_in(&group.state())
+                && let Some(participant) = room.participants.get(&session.identity)
+                && (&participant.sid, participant.home) == (&session.sid, node)
+                && participant.presence.rejoins == media.rejoins
+            {
+                for command in media.reconcile(&room, participant) {
+                    session.shard.command(command).await;
+                }
+                if is_last_pass {
+                    break;
+                }
+                let changed = group
+                    .wait_for(|state| room_in(state).is_none_or(|new| !Arc::ptr_eq(&new, &room)));
+                tokio::select! {
+                    () = changed => {}
+                    _ = &mut stopped => is_last_pass = true,
+                }
+            }
+        });
+        let mut tasks = self.enforcers.lock();
+        tasks.retain(|_, (_, task)| !task.is_finished());
+        tasks.insert(key, (stop, task));
+    }
+
+    /// Applies the room state a last time and stops the task. The session controls the media afterwards.
+    pub(crate) async fn stop_enforcing(&self, key: SessionKey) {
+        let enforcer = self.enforcers.lock().remove(&key);
+        if let Some((stop, task)) = enforcer {
+            drop(stop);
+            let _ = task.await;
+        }
+    }
+}
+
+/// The tracks that a participant's restored connections send and receive.
+pub(super) struct RestoredMedia {
+    /// The participant's rejoin count at the restore. A rejoin replaces the connections.
+    rejoins: u8,
+    /// Mute flag of each published track.
+    published: BTreeMap<TrackSid, bool>,
+    pub(super) subscribed: Vec<(PeerId, TrackSid)>,
+}
+
+impl RestoredMedia {
+    pub(super) fn new(participant: &Participant) -> Self {
+        let tracks = participant.tracks.values();
+        Self {
+            rejoins: participant.presence.rejoins,
+            published: tracks
+                .map(|track| (track.sid.clone(), track.muted))
+                .collect(),
+            subscribed: Vec::new(),
+        }
+    }
+
+    /// Returns the engine commands that apply the room's mutes and permissions.
+    fn reconcile(&mut self, room: &Room, participant: &Participant) -> Vec<Command> {
+        let mut commands = Vec::new();
+        self.published.retain(|sid, muted| {
+            let Some(track) = participant.tracks.get(sid) else {
+                commands.push(Command::Unpublish { track: sid.clone() });
+                return false;
+            };
+            if std::mem::replace(muted, track.muted) != track.muted {
+                commands.push(Command::SetMuted {
+                    track: sid.clone(),
+                    muted: track.muted,
+                });
+            }
+            true
+        });
+        let revoked = self.subscribed.extract_if(.., |(_, sid)| {
+            room.track(sid)
+                .is_none_or(|(publisher, track)| !is_subscribed(participant, publisher, track))
+        });
+        // Unsubscribing would renegotiate, which needs a signal connection.
+        let settings = Settings {
+            enabled: false,
+            ..Settings::default()
+        };
+        commands.extend(revoked.map(|(peer, track)| Command::SetSettings {
+            peer,
+            track,
+            settings,
+        }));
+        commands
+    }
+}
