@@ -1,4 +1,4 @@
-//! One connected participant: its requests and the room's events in, answers and changes out.
+//! The signalling state machine of one participant.
 //!
 //! ```text
 //! client's SignalRequest ─┐                    ┌─ Reply (to the client)
@@ -8,8 +8,9 @@
 //! deadline reached ───────┘                    └─ Refuse / Close
 //! ```
 //!
-//! The session's task in `flotilla-node` owns it. Room state is never changed here: a session
-//! proposes and learns from events what came of it. LiveKit's signal protocol, versions 0 to 18.
+//! A task in `flotilla-node` owns the session. A session never changes room state directly: it
+//! proposes commands to the Raft log and observes the resulting events. It implements LiveKit's
+//! signal protocol, versions 0 to 18.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -66,7 +67,7 @@ pub use resume::refusal as resume_refusal;
 pub use takeover::adopt::{Adopting, SessionSnapshot, may_adopt};
 pub use takeover::rejoin::may_rejoin;
 
-/// What a new session starts from.
+/// Arguments for starting a new session.
 #[derive(Clone, Debug)]
 pub struct Joining {
     /// The node's configuration.
@@ -75,180 +76,181 @@ pub struct Joining {
     pub connect: Connect,
     /// Randomness for the session's ids.
     pub seed: [u8; 32],
-    /// Wall clock at `now`; the session counts on from there.
+    /// Wall clock time at `now`. The session derives later timestamps from it.
     pub wall: UnixMillis,
 }
 
-/// A new signal connection of a client that wants its session back.
+/// A client's request to resume its session on a new signal connection.
 #[derive(Clone, Debug)]
 pub struct Resuming {
-    /// What its token says.
+    /// The verified claims of the client's token.
     pub claims: Claims,
-    /// What it asks for.
+    /// The parameters of the resume request.
     pub parameters: JoinParameters,
 }
 
-/// Something for the session.
+/// An input to [`Session::handle`].
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// The client says something.
+    /// A signal request from the client.
     Request(Box<SignalRequest>),
-    /// Something happened in the room. Events come in log order, none left out, also while the join
-    /// is under way; those that the session has seen already are ignored.
+    /// A room event. Events must arrive in log order without gaps, even during the join. The
+    /// session ignores events that it has already seen.
     Event {
-        /// What happened.
+        /// The change to the room.
         change: &'a RoomEvent,
         /// The room after the event's entry; `None` if that entry closed it.
         room: Option<&'a Arc<Room>>,
     },
-    /// Events were lost: the room as it is now, `None` if it is closed. Events after it go on.
+    /// The current room state, sent after events were lost. Later events follow as usual.
     Snapshot {
-        /// The room.
+        /// The room, or `None` if it is closed.
         room: Option<&'a Arc<Room>>,
     },
     /// Outcome of a [`Output::Propose`].
     Committed {
-        /// Its id.
+        /// The id of the proposal.
         request: RequestId,
-        /// What came of it.
+        /// The state machine's reply, or the reason for the failure.
         result: Result<Reply, CommitError>,
     },
     /// Result of an [`Output::Read`].
     Read(Result<&'a State, CommitError>),
-    /// The engine says something about this session's peers.
+    /// A media engine event for this session's peers.
     Media(media::Event),
     /// Another participant of the room, or the API, sent data.
     Data(Arc<DataOut>),
-    /// As [`Input::Data`], from somebody who did not know yet that the participant is here and will send it
-    /// again in order: taken if it is the next of its sender.
+    /// A data message sent before its origin knew the participant's new home. It will be replayed
+    /// in order, so the session accepts it only if it has the sender's next sequence number.
     EarlyData(Arc<DataOut>),
-    /// Whether other nodes still have to repeat messages for a session that has moved here. While they do,
-    /// messages behind a gap wait, for 5 s after the move at most.
+    /// Whether other nodes still have to replay data messages after a takeover. While true,
+    /// out-of-order messages stay buffered, for at most 5 s after the takeover.
     RepeatsPending(bool),
-    /// Loudness of tracks of the room, local or not: 0 silent to 1; 0 once when it falls silent.
+    /// Audio levels of the room's local and remote tracks, from 0 (silent) to 1. A track that
+    /// becomes silent reports 0 once.
     Speakers(&'a [(TrackSid, f32)]),
-    /// The client is back on a new signal connection, which takes the place of the old one. Only if
-    /// [`Session::is_resumable_by`] said so; otherwise answer with [`resume_refusal`] and close.
+    /// The client resumes on a new signal connection, which replaces the old one. Check
+    /// [`Session::is_resumable_by`] first. If it returns false, send [`resume_refusal`] and close.
     Resume(Box<Resuming>),
-    /// What is left of the session at its former home and elsewhere: the answer to
-    /// [`Output::Claim`].
+    /// The response to [`Output::Claim`]: session state collected from other nodes.
     Claimed(Box<Claimed>),
-    /// The signal connection is gone: the newest one, not one that a resume has replaced.
+    /// The current signal connection closed. Not sent for a connection that a resume replaced.
     SignalClosed,
-    /// The node is being emptied: the client is asked to resume, which brings it to another node. The
-    /// session goes on until that one has it.
+    /// The node is draining. The client is asked to resume, which moves it to another node. The
+    /// session runs until that node takes it over.
     Drain,
-    /// The node may not serve any more, and others may: a client without a connection here, now or later, may be with
-    /// one of them, and is sent nothing until it comes back or the node may serve again.
+    /// The node's lease expired, so another node may serve the client. While the client has no
+    /// signal connection here, its media is suspended until it resumes or the lease is renewed.
     LeaseLapsed,
-    /// The node may serve again, and the participant is its own.
+    /// The node's lease is valid again, and the node is still the participant's home.
     LeaseHolds,
-    /// The node stops.
+    /// The node is shutting down.
     Shutdown,
     /// [`Session::deadline`] has been reached.
     Timeout,
 }
 
-/// What other nodes still hold of a session that was taken over.
+/// Session state collected from other nodes during a takeover.
 #[derive(Clone, Debug, Default)]
 pub struct Claimed {
-    /// What the former home kept besides the replicated record; `None` if nobody has it.
+    /// The previous home's unreplicated session state, or `None` if no node has a copy.
     pub snapshot: Option<SessionSnapshot>,
-    /// Highest number of the client's reliable messages that every node of the room has: the client
-    /// sends again what came after it.
+    /// Highest sequence number of the client's reliable messages that every node of the room has.
+    /// The client retransmits later messages.
     pub last_sequence: u32,
-    /// Highest number that can have been acknowledged to the client: its data channels go on behind it.
+    /// Highest sequence number that may have been acknowledged to the client. Its data channels
+    /// continue after this number.
     pub acknowledged: u32,
 }
 
-/// Why a proposal came to nothing.
+/// The reason why a proposal failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum CommitError {
-    /// The state machine refused it.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// No quorum, no leader, overload or no answer in time: it may still be applied later.
+    /// No quorum, no leader, overload or timeout. The command may still be applied later.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// Something for the shell to do.
+/// An action for the session's driver to perform.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Send this to the client, on the newest signal connection.
+    /// Send this response to the client on the current signal connection.
     Reply(Box<SignalResponse>),
-    /// Ask for a change; answer with [`Input::Committed`]. One is under way at a time.
+    /// Propose a command and respond with [`Input::Committed`]. One proposal is in flight at a
+    /// time.
     Propose {
-        /// Its id; the same one when it is asked for again.
+        /// The id of the proposal. Retries use the same id.
         request: RequestId,
-        /// The change.
+        /// The command to replicate.
         command: Command,
     },
-    /// This node is the participant's home now: collect what others hold of its session, and make
-    /// the former home let go of it; answer with [`Input::Claimed`].
+    /// This node is now the participant's home. Collect the session's state from other nodes, stop
+    /// it on the previous home, and respond with [`Input::Claimed`].
     Claim {
-        /// Its new epoch.
+        /// The participant's new epoch.
         epoch: Epoch,
-        /// Its epoch directly before that; `None` if the session missed the event of the move.
+        /// The participant's previous epoch, or `None` if the session missed the move event.
         replaced: Option<Epoch>,
     },
     /// Perform a linearizable read and respond with [`Input::Read`]. One read is in flight at a time.
     Read,
-    /// Tell the engine.
+    /// Send a command to the media engine.
     Media(media::Command),
-    /// Hand this to the sessions of the room, here and on other nodes.
+    /// Deliver a data message to the room's local and remote sessions.
     Data(Arc<DataOut>),
-    /// The join is refused: answer the upgrade with this. The session's closing follows, at once or,
-    /// if the join may still be applied, once it has been undone.
+    /// Refuse the join with this HTTP response. The session then closes. If the join may still be
+    /// applied, the session rolls it back first.
     Refuse(HttpError),
-    /// Close something.
+    /// Close the signal connection or the session.
     Close(Close),
 }
 
-/// What is to be closed.
+/// The scope of an [`Output::Close`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Close {
-    /// The signal connection, with code 1000, after what was sent before is flushed. The session
-    /// lives on and may be resumed.
+    /// Flush the signal connection and close it with code 1000. The session stays resumable.
     Signal,
-    /// The signal connection whose client was told to resume: the client closes it, or it is closed after
-    /// a moment. The session lives on as with [`Close::Signal`]. SDKs on native code that see the close
-    /// before they have acted on the leave take it for a second loss and join anew.
+    /// Like [`Close::Signal`], but wait briefly for the client to close first. Used after asking a
+    /// client to resume. Native SDKs do a full reconnect if they see the close before handling the
+    /// leave.
     Farewell,
-    /// The session: its peers in the engine and everything the shell holds for it. Nothing follows.
+    /// End the session and release its peers and all other resources. This is the last output.
     Session {
-        /// Why it ended.
+        /// The reason why the session ended.
         reason: LeaveReason,
     },
 }
 
-/// What a session threw away, for counters.
+/// Counters of the inputs that a session discarded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Discards {
-    /// Requests without a message that we know.
+    /// Requests of an unknown type.
     pub unknown_requests: u64,
     /// Candidates that are not JSON, and descriptions of the wrong type.
     pub malformed_descriptions: u64,
-    /// Changes refused because they are too large, or too many wait.
+    /// Changes refused because they are too large or the proposal queue is full.
     pub refused_changes: u64,
     /// Data packets that are malformed or too long.
     pub malformed_data: u64,
     /// Data packets that the sender may not send.
     pub refused_data: u64,
-    /// Data packets that were sent before.
+    /// Data packets with a sequence number that was already seen.
     pub duplicate_data: u64,
-    /// Data packets that waited for a channel until there was no room for them.
+    /// Data packets dropped from a full queue before the data channel opened.
     pub overflown_data: u64,
-    /// Requests that exceed a limit. Their client is told.
+    /// Requests refused with `LimitExceeded`.
     pub limited_requests: u64,
-    /// Offers that a newer one replaced before the engine had them.
+    /// Offers replaced by a newer one before they reached the media engine.
     pub replaced_offers: u64,
-    /// Updates about other participants that were merged because those changed too fast.
+    /// Participant updates coalesced by rate limiting.
     pub merged_updates: u64,
 }
 
 impl Discards {
-    /// All of them, with the names that metrics give them.
+    /// Returns every counter with its metric label.
     #[must_use]
     pub const fn by_reason(&self) -> [(&'static str, u64); 10] {
         [
@@ -279,22 +281,23 @@ enum Phase {
     Joining(Box<Pending>),
     /// Taking over the session of another node's participant.
     Adopting(Box<Adoption>),
-    /// In the room.
+    /// The participant is in the room.
     Live(Box<Live>),
-    /// The departure has been proposed.
+    /// The leave has been proposed.
     Leaving(Leaving),
-    /// Over; every input is ignored. Kept: what goes on at another node.
+    /// The session ignores all input. If the participant moved to another node, the state is
+    /// retained to forward its last data messages.
     Ended(Option<Box<Live>>),
 }
 
 impl Session {
-    /// Starts to join: the proposal comes out of [`Self::poll`].
+    /// Starts a join. [`Self::poll`] returns the proposal.
     #[must_use]
     pub fn join(now: Instant, joining: Joining) -> Self {
         Self::join_as(now, joining, None)
     }
 
-    /// As [`Self::join`]. With `former`, the join takes over that sid: see [`may_rejoin`].
+    /// Like [`Self::join`], but reuses the sid `former` if given. See [`may_rejoin`].
     #[must_use]
     pub fn join_as(now: Instant, joining: Joining, former: Option<ParticipantSid>) -> Self {
         let command = if former.is_some() {
@@ -328,7 +331,7 @@ impl Session {
         }
     }
 
-    /// Takes one input; [`Self::poll`] to the end afterwards.
+    /// Handles one input. Call [`Self::poll`] afterwards until it returns `None`.
     pub fn handle(&mut self, now: Instant, input: Input<'_>) {
         self.core.now = now;
         let is_traffic = matches!(
@@ -382,20 +385,20 @@ impl Session {
         self.hush();
     }
 
-    /// A reliable message that the client's connection had acknowledged here before it went on at another node: it is
-    /// passed on all the same ([`Output::Data`]), unless the participant has left.
+    /// Forwards a reliable message that this node acknowledged before the connection moved to
+    /// another node. Emits [`Output::Data`] unless the participant has left.
     pub fn take_last_data(&mut self, payload: &[u8]) {
         if let Phase::Live(live) | Phase::Ended(Some(live)) = &mut self.phase {
             live.handle_data(&mut self.core, media::Channel::Reliable, payload);
         }
     }
 
-    /// The next output.
+    /// Returns the next output.
     pub fn poll(&mut self) -> Option<Output> {
         self.core.poll()
     }
 
-    /// When [`Input::Timeout`] is due; `None`: nothing is pending.
+    /// Returns when [`Input::Timeout`] is due, or `None` if no timer is set.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let own = match &self.phase {
@@ -407,7 +410,8 @@ impl Session {
         own.into_iter().chain(self.core.proposals.deadline()).min()
     }
 
-    /// What the shell adds to this session's proposals, so that the log refuses them after a move.
+    /// Returns the origin to attach to this session's proposals. The state machine uses it to
+    /// reject them after a takeover.
     #[must_use]
     pub fn origin(&self) -> Origin {
         Origin {
@@ -416,7 +420,7 @@ impl Session {
         }
     }
 
-    /// Whether the participant is about to leave: the change that says so waits or is under way.
+    /// Returns whether a leave proposal is queued or in flight.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.core.proposals.has(&Purpose::Leave)
@@ -440,13 +444,13 @@ impl Session {
         &self.core.room
     }
 
-    /// What it threw away so far.
+    /// Returns the counters of discarded inputs.
     #[must_use]
     pub fn discards(&self) -> Discards {
         self.core.discards
     }
 
-    /// Whether a client with this token may take this session back.
+    /// Returns whether a client with this token may resume the session.
     #[must_use]
     pub fn is_resumable_by(&self, claims: &Claims, reconnect: &Reconnect) -> bool {
         matches!(self.phase, Phase::Live(_) | Phase::Adopting(_))
@@ -513,7 +517,7 @@ impl Session {
                 live.handle_decided(&mut self.core, purpose, result);
                 Flow::Stay
             }
-            // Departed, or nothing to depart from.
+            // The leave was applied, or the participant was not in the room.
             (Phase::Leaving(leaving), Purpose::Leave) => Flow::End(leaving.reason),
             _ => Flow::Stay,
         }
@@ -542,7 +546,7 @@ impl Session {
         }
     }
 
-    /// Carries out where an input led.
+    /// Applies the phase transition that an input caused.
     fn follow(&mut self, flow: Flow) {
         match flow {
             Flow::Stay => {}

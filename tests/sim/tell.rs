@@ -24,7 +24,10 @@ pub fn line(now: Time, fact: &Fact<'_>) -> Option<String> {
             )
         }
         Fact::FedAnew { node, state, .. } => {
-            format!("node {node} restarts its feed at revision {}", state.revision)
+            format!(
+                "node {node} restarts its feed at revision {}",
+                state.revision
+            )
         }
         Fact::Installed { node, index, .. } => format!("node {node} installs entry {index}"),
         Fact::Applied { node, advance, .. } => {

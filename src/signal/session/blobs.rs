@@ -65,7 +65,7 @@ fn check(
     Ok((key, contents))
 }
 
-/// Whether a key says something: an encoding that is not one of the well-known ones has a name.
+/// Returns false for a missing key, or for a custom schema encoding without a name.
 fn is_valid(key: &proto::DataBlobKey) -> bool {
     match &key.key {
         None => false,

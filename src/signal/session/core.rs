@@ -1,4 +1,4 @@
-//! What every phase of a session needs: ids, clock, outputs and the queue of proposals.
+//! State shared by all phases of a session: ids, clock, outputs and the proposal queue.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,16 +30,17 @@ pub(super) struct Core {
     pub(super) claims: Claims,
     /// Client's signal protocol version.
     pub(super) protocol: u32,
-    /// The client resumes when its signal connection closes, and is asked to in no other way.
+    /// Whether to trigger a resume by closing the signal connection instead of sending a leave.
     pub(super) resumes_on_close: bool,
     pub(super) single: bool,
     pub(super) quirks: Quirks,
-    /// There is a signal connection; without one replies are dropped, because a resume brings
-    /// everything anew.
+    /// Whether a signal connection is open. Without one, responses are dropped, because a resume
+    /// sends the full state again.
     pub(super) connected: bool,
-    /// The node may not serve at the moment, and others may.
+    /// Whether the node's lease has expired, so that another node may serve the client.
     pub(super) lapsed: bool,
-    /// The engine has no peers of this session yet: it would not know what is meant.
+    /// Whether the media engine still lacks this session's peers. Media commands are dropped until
+    /// they exist.
     pub(super) peers_pending: bool,
     /// See [`super::Input::RepeatsPending`].
     pub(super) repeats_pending: bool,
@@ -51,15 +52,15 @@ pub(super) struct Core {
     started_wall: UnixMillis,
 }
 
-/// Where a session goes after an input.
+/// The phase transition that follows an input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub(super) enum Flow {
-    /// On as before.
+    /// Stay in the current phase.
     Stay,
-    /// Out of the room: the departure is proposed.
+    /// Propose that the participant leaves the room.
     Leave(flotilla_model::participant::LeaveReason),
-    /// Over: the room knows already.
+    /// End the session without proposing a leave.
     End(flotilla_model::participant::LeaveReason),
 }
 
@@ -111,13 +112,13 @@ impl Core {
         self.outputs.push_back(output);
     }
 
-    /// Takes note of what the client is. `device`: its model, if known.
+    /// Records the client's protocol version and quirks. `device` is its device model, if known.
     pub(super) fn know(&mut self, client: &Client, device: &str) {
         self.protocol = client.protocol;
         self.single = client.single_peer_connection;
         self.quirks = quirks(client, device);
-        // SDKs on the Rust core note a connection that closes while they resume, as they themselves close
-        // it, for a failure of the resume: the next time they join anew.
+        // SDKs on the Rust core close the connection when asked to resume, and count that close as
+        // a failed resume. Their next attempt would be a full reconnect.
         self.resumes_on_close = client.protocol <= 12 || has_rust_core(client);
     }
 
@@ -144,7 +145,7 @@ impl Core {
         }
     }
 
-    /// Closes the signal connection after what was said before.
+    /// Closes the signal connection after the queued responses.
     pub(super) fn close_signal(&mut self) {
         if self.connected {
             self.output(Output::Close(Close::Signal));
@@ -152,7 +153,7 @@ impl Core {
         }
     }
 
-    /// Leaves the signal connection to its client, who was told to resume.
+    /// Lets the client close the signal connection, after it was asked to resume.
     pub(super) fn leave_signal(&mut self) {
         if self.connected {
             self.output(Output::Close(Close::Farewell));
@@ -160,7 +161,7 @@ impl Core {
         }
     }
 
-    /// Queues a change; whether there was room for it.
+    /// Queues a proposal. Returns false if the queue is full.
     pub(super) fn propose(&mut self, command: Command, purpose: Purpose) -> bool {
         let request = self.ids.request();
         let proposal = Proposal {
@@ -174,7 +175,7 @@ impl Core {
         queued
     }
 
-    /// Asks for the next change if none is under way.
+    /// Emits the next queued proposal unless one is in flight.
     pub(super) fn fly(&mut self) {
         if let Some((request, command)) = self.proposals.take_off() {
             self.output(Output::Propose { request, command });
@@ -188,7 +189,7 @@ impl Core {
         message: impl Into<String>,
         request: Option<Request>,
     ) {
-        // Older clients know only of failures.
+        // Older clients expect a `RequestResponse` only for failures.
         if reason == Reason::Ok && (request_id == 0 || self.protocol <= 14) {
             return;
         }
@@ -203,7 +204,7 @@ impl Core {
         }));
     }
 
-    /// Tells the client why a request came to nothing.
+    /// Sends the client the error response for a failed proposal.
     pub(super) fn respond_failed(
         &mut self,
         request_id: u32,

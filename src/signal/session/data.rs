@@ -1,8 +1,8 @@
-//! Data messages: the client's out to the room, others' in to the client.
+//! Routes data messages between the client and the room.
 //!
-//! What a client sends is stamped with its name and number before it leaves; what others send is
-//! filtered and handed to the engine, once per number. Messages that come before the client's
-//! channel is open wait for it.
+//! The client's messages are stamped with its identity and sequence number. Messages from other
+//! participants are filtered, deduplicated and passed to the media engine. They are queued until
+//! the client's data channel opens.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,20 +18,20 @@ use super::{Output, rejoin};
 use crate::data::{DataOut, Rewrite, RoutingFields, content, inspect, rewrite};
 use crate::media::{self, Channel, Target};
 
-/// The channels on which the client receives, and the numbers seen.
+/// The send queues and sequence numbers of a client's data channels.
 #[derive(Debug)]
 pub(super) struct Channels {
     queues: [Queue; 3],
     queue_bytes_max: usize,
-    /// Highest number accepted from the client.
+    /// Highest sequence number accepted from the client.
     sequence: u32,
-    /// Highest number that a former home can have acknowledged to the client.
+    /// Highest sequence number that a previous home may have acknowledged to the client.
     acknowledged: u32,
-    /// Highest number handed to the client, per sender.
+    /// Highest sequence number delivered to the client, per sender.
     received: BTreeMap<ParticipantSid, u32>,
 }
 
-/// A channel that is not open yet and what waits for it. The oldest go first.
+/// Messages waiting for a data channel to open. A full queue drops the oldest.
 #[derive(Debug, Default)]
 struct Queue {
     open: bool,
@@ -39,7 +39,7 @@ struct Queue {
     bytes: usize,
 }
 
-/// Senders whose numbers are remembered. Beyond it, those that left are forgotten.
+/// Number of tracked senders at which the entries of departed senders are evicted.
 const SENDERS_MAX: usize = 1024;
 
 impl Channels {
@@ -62,23 +62,23 @@ impl Channels {
         }
     }
 
-    /// Highest number accepted from the client: from there it sends again after a resume.
+    /// Returns the highest sequence number accepted from the client. The client retransmits later
+    /// messages after a resume.
     pub(super) fn last_sequence(&self) -> u32 {
         self.sequence
     }
 
-    /// Highest number of a sender's messages that was handed to the client, 0 if none was.
+    /// Returns the sender's highest sequence number delivered to the client, or 0 if there is none.
     pub(super) fn last_received(&self, sender: &ParticipantSid) -> u32 {
         self.received.get(sender).copied().unwrap_or_default()
     }
 
-    /// Highest number that the client may have forgotten, since its message was acknowledged.
+    /// Returns the highest sequence number that may have been acknowledged to the client.
     pub(super) fn acknowledged(&self) -> u32 {
         self.acknowledged.max(self.sequence)
     }
 
-    /// Goes on where a former home was: with the highest number accepted from the client, and the highest that
-    /// can have been acknowledged.
+    /// Restores the highest accepted and acknowledged sequence numbers of the previous home.
     pub(super) fn go_on(&mut self, sequence: u32, acknowledged: u32) {
         self.sequence = sequence;
         self.acknowledged = acknowledged;
@@ -86,7 +86,7 @@ impl Channels {
 }
 
 impl Live {
-    /// The client sends something.
+    /// Validates a data message from the client and forwards it to the room.
     pub(super) fn handle_data(&mut self, core: &mut Core, channel: Channel, payload: &[u8]) {
         if !self.me.permission.can_publish_data {
             core.discards.refused_data += 1;
@@ -116,11 +116,11 @@ impl Live {
                 core.discards.duplicate_data += 1;
                 return;
             }
-            tracing::trace!(sequence = seen.sequence, "the client sends data");
+            tracing::trace!(sequence = seen.sequence, "data message received");
             let last = std::mem::replace(&mut self.channels.sequence, seen.sequence);
             if last.checked_add(1).is_some_and(|next| next < seen.sequence) {
                 tracing::debug!(room = %core.room, participant = %core.sid, last, sequence = seen.sequence,
-                    "messages of the client are missing");
+                    "gap in the client's data sequence numbers");
             }
         }
         match self.stamp(channel, payload, seen) {
@@ -137,11 +137,11 @@ impl Live {
         }
     }
 
-    /// The packet as others get it.
+    /// Rewrites the packet's sender, sequence number and destinations for delivery.
     fn stamp(&self, channel: Channel, payload: &[u8], seen: RoutingFields) -> Option<DataOut> {
         let hidden = self.me.permission.hidden;
         let destinations = self.destinations(&seen);
-        // Whoever addresses only people that are not there addresses nobody.
+        // Drop the packet if all its destinations are absent. An empty list would broadcast it.
         let to_sids_only = seen.destinations.is_empty() && !seen.destination_sids.is_empty();
         if to_sids_only && destinations.is_empty() {
             return None;
@@ -176,7 +176,7 @@ impl Live {
         })
     }
 
-    /// Agents write down what others say.
+    /// Returns whether the packet may name another sender, as an agent's transcriptions do.
     fn speaks_for_others(&self, seen: &RoutingFields) -> bool {
         self.me.permission.agent
             && !seen.participant_identity.is_empty()
@@ -205,7 +205,7 @@ impl Live {
             .collect()
     }
 
-    /// Somebody else sends something.
+    /// Filters a data message from the room and delivers it to the client in order.
     pub(super) fn handle_data_of_others(&mut self, core: &mut Core, message: &Arc<DataOut>) {
         if message.from == core.sid || !message.is_for(&core.identity) {
             return;
@@ -225,13 +225,13 @@ impl Live {
         }
     }
 
-    /// Hands a message to the engine, unless it is a number that the client has.
+    /// Passes a message to the media engine unless it is a duplicate.
     pub(super) fn deliver_data(&mut self, core: &mut Core, message: &DataOut) {
         if message.sequence != 0 && !self.accept(message) {
             core.discards.duplicate_data += 1;
             return;
         }
-        tracing::trace!(from = %message.from, sequence = message.sequence, "data for the client");
+        tracing::trace!(from = %message.from, sequence = message.sequence, "delivering data message");
         let sender = self
             .room
             .participants
@@ -243,7 +243,8 @@ impl Live {
         self.send_data(core, message.channel, message.payload.clone());
     }
 
-    /// Whether a numbered message is newer than the last one of its sender.
+    /// Records the message's sequence number. Returns false unless it is the sender's highest so
+    /// far.
     fn accept(&mut self, message: &DataOut) -> bool {
         let received = &mut self.channels.received;
         if received.len() >= SENDERS_MAX && !received.contains_key(&message.from) {
@@ -276,7 +277,8 @@ impl Live {
         }
     }
 
-    /// Clients with two connections receive on the subscriber one.
+    /// Flushes the queue of an opened channel. Clients with two peer connections receive on the
+    /// subscriber connection.
     pub(super) fn handle_channel_open(
         &mut self,
         core: &mut Core,
@@ -290,7 +292,7 @@ impl Live {
         tracing::trace!(
             ?channel,
             waiting = queue.waiting.len(),
-            "the client's channel is open"
+            "data channel opened"
         );
         queue.open = true;
         queue.bytes = 0;
@@ -299,8 +301,8 @@ impl Live {
         }
     }
 
-    /// What a resuming client has received already, also from those who have left meanwhile: what they had
-    /// sent comes once more.
+    /// Records the last sequence number that a resuming client received from `sender`. Departed
+    /// senders count too, because their messages may be replayed.
     pub(super) fn note_received(&mut self, sender: ParticipantSid, sequence: u32) {
         let received = &mut self.channels.received;
         let is_present = || self.room.participants.values().any(|p| p.sid == sender);
@@ -311,7 +313,7 @@ impl Live {
     }
 }
 
-/// Bytes from a channel of the application's own reach the room as a user packet, as with LiveKit.
+/// Wraps the payload of a custom data channel in a user packet, as LiveKit does.
 fn user_packet(payload: &[u8]) -> Vec<u8> {
     let user = proto::UserPacket {
         payload: payload.to_vec(),

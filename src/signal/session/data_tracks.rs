@@ -1,7 +1,8 @@
 //! Data tracks: streams of frames on the lossy channel `_data_track`.
 //!
-//! Tracks, subscriptions and handles are in the log, so they survive a takeover. The session proposes
-//! what the client asks for, and tells it what the room then shows. In a packet only the handle is rewritten.
+//! Tracks, subscriptions and handles are replicated, so they survive a takeover. The session
+//! proposes the client's requests and reports the resulting state. Forwarding rewrites only a
+//! packet's handle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,15 +25,15 @@ use crate::convert::data_track_info;
 use crate::data::{DataOut, TRACK_HANDLE};
 use crate::media::Channel;
 
-/// LiveKit's limit.
+/// Maximum length of a data track's name, as in LiveKit.
 const NAME_BYTES_MAX: usize = 256;
 
-/// What the client has been told.
+/// The data track state last sent to the client.
 #[derive(Debug)]
 pub(super) struct DataTracks {
     published: BTreeMap<u16, Arc<DataTrack>>,
     handles: BTreeMap<u16, TrackSid>,
-    /// Tracks that the session has asked for by itself, and that the log does not show yet.
+    /// Tracks whose automatic subscription is proposed but not yet applied.
     asked: BTreeSet<TrackSid>,
 }
 
@@ -82,7 +83,7 @@ impl Live {
         core: &Core,
         asked: &proto::PublishDataTrackRequest,
     ) -> Result<u16, (Reason, &'static str)> {
-        // With a change under way, such as the end of a track of this name, the log decides.
+        // A pending proposal may free the name or handle, so leave that check to the state machine.
         let own = self
             .me
             .extension
@@ -164,7 +165,8 @@ impl Live {
         })
     }
 
-    /// After a resume: repeats what the client may have missed, and takes what the log may have missed.
+    /// Reconciles data tracks after a resume: resends missed responses and proposes missed
+    /// subscription changes.
     pub(super) fn sync_data_tracks(&mut self, core: &mut Core, state: &proto::SyncState) {
         let known: BTreeSet<_> = state
             .publish_data_tracks
@@ -187,7 +189,7 @@ impl Live {
         }
     }
 
-    /// Tells the client what has changed in its data tracks and subscriptions.
+    /// Notifies the client of changes to its data tracks and data subscriptions.
     pub(super) fn follow_data_tracks(&mut self, core: &mut Core) {
         let (room, me) = (Arc::clone(&self.room), Arc::clone(&self.me));
         let (own, subscriptions) = (&me.extension.data_tracks, &me.extension.data_subscriptions);
@@ -255,7 +257,7 @@ impl Live {
         }
     }
 
-    /// Passes a packet of the client on to the room.
+    /// Forwards a data track packet from the client to the room.
     pub(super) fn send_track_packet(&self, core: &mut Core, packet: &[u8]) {
         let message = DataOut {
             from: self.me.sid.clone(),
@@ -272,7 +274,8 @@ impl Live {
         }
     }
 
-    /// Another participant's packet with this client's handle; `None` if the client is not to have it.
+    /// Rewrites a data track packet to use this client's handle. Returns `None` if the client is
+    /// not subscribed.
     pub(super) fn track_packet_for_client(&self, message: &DataOut) -> Option<Vec<u8>> {
         let (publisher, track) = message.data_track(&self.room)?;
         let handle = self.me.data_handle(publisher, track)?;

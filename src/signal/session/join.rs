@@ -1,7 +1,7 @@
-//! From the upgrade request to the join response.
+//! Handles a join, from the WebSocket upgrade request to the `JoinResponse`.
 //!
-//! The join goes through the log. While it is on its way the room's events pass by already, so the
-//! newest room seen decides what the response shows, and nothing is missed or told twice.
+//! Room events already arrive while the join is being committed. The response is built from the
+//! newest room state seen, so the client misses no update and gets none twice.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,15 +26,15 @@ use crate::data::DataOut;
 use crate::media;
 use crate::room_config::RoomTemplate;
 
-/// A join on its way through the log.
+/// A join that is proposed but not yet applied.
 #[derive(Debug)]
 pub(super) struct Pending {
     parameters: JoinParameters,
-    /// Newest room that an event showed.
+    /// The newest room state received with an event.
     newest: Option<Arc<Room>>,
-    /// An event said that this session is over already.
+    /// The leave reason, if an event has already removed this participant.
     removed: Option<LeaveReason>,
-    /// Data that came for the participant as soon as the room had it. The oldest go first.
+    /// Data messages received before the join completed. A full queue drops the oldest.
     data: VecDeque<Arc<DataOut>>,
     data_bytes: usize,
 }
@@ -112,7 +112,7 @@ impl Pending {
         }
     }
 
-    /// A client may talk before it has its answer; nothing it could say then makes sense.
+    /// Buffers snapshots and data messages. Client requests before the join response are ignored.
     pub(super) fn handle(&mut self, core: &mut Core, input: Input<'_>) {
         match input {
             Input::Snapshot { room: Some(room) } => self.newest = Some(Arc::clone(room)),
@@ -141,7 +141,7 @@ impl Pending {
             Err(error) => {
                 core.output(Output::Refuse(error.refusal));
                 core.connected = false;
-                // Without an answer it may still be applied, and has to be undone then.
+                // A join with an unknown outcome may still be applied, so roll it back.
                 return Err(if error.decided {
                     Flow::End(LeaveReason::JoinFailure)
                 } else {
@@ -159,7 +159,8 @@ impl Pending {
         // Rust-core SDKs with one peer connection get trickled candidates, as from LiveKit's server.
         live.trickles = core.single && crate::quirks::has_rust_core(&live.me.client);
         if live.me.presence.rejoins > 0 {
-            // Other nodes still keep the former client's wishes under this sid.
+            // Overwrite the previous client's track settings, which other nodes store under this
+            // sid.
             live.subscribed.set_wishes(BTreeMap::new());
         }
         core.reply(Message::Join(live.join_response(core)));
@@ -175,7 +176,7 @@ impl Pending {
         Ok((live, flow))
     }
 
-    /// The room of the reply or a newer one that an event showed.
+    /// Returns the room state from the join's reply, or a newer state from an event.
     fn newest_of(
         &mut self,
         room: Arc<Room>,
@@ -215,7 +216,8 @@ fn joined(result: Result<Reply, CommitError>) -> Result<(Arc<Room>, Arc<Particip
         }),
         Err(CommitError::Rejected(rejection)) => Err(Refused {
             refusal: HttpError::from(&rejection),
-            // A repeated request is answered from the present state; then the session is gone.
+            // A retried join is answered from the current state, in which the session may have
+            // ended.
             decided: rejection != Rejection::StaleSession,
         }),
         Err(CommitError::Unavailable(text)) => Err(Refused {
@@ -225,7 +227,7 @@ fn joined(result: Result<Reply, CommitError>) -> Result<(Arc<Room>, Arc<Particip
     }
 }
 
-/// The room to create, if rooms come into being by joins.
+/// Returns the room to create, if `auto_create` or the token allows a join to create it.
 fn create_room(core: &mut Core, template: &RoomTemplate) -> Option<CreateRoom> {
     let may_create = core
         .claims
@@ -243,7 +245,7 @@ impl Live {
         proto::JoinResponse {
             room: Some(convert::room(&self.room, &config.enabled_codecs)),
             participant: Some(proto::ParticipantInfo {
-                // Tracks of a former session are not this client's yet.
+                // Omit inherited tracks: this client has not published them yet.
                 tracks: Vec::new(),
                 ..convert::participant_info(&self.me)
             }),
@@ -259,12 +261,13 @@ impl Live {
             server_info: Some(convert::server_info(config)),
             sif_trailer: convert::sif_trailer(&self.room.sid),
             enabled_publish_codecs: core.publish_codecs().iter().map(convert::codec).collect(),
-            // SDKs on the Rust core need this with one connection.
+            // SDKs on the Rust core need `fast_publish` with a single peer connection.
             fast_publish: self.me.permission.can_publish,
         }
     }
 
-    /// Tracks and subscriptions first, so that the answer to the first offer covers them.
+    /// Creates the peers. Adds tracks and subscriptions before the first offer, so that its answer
+    /// covers them.
     fn start_media(&mut self, core: &mut Core, parameters: JoinParameters) {
         core.media(media::Command::CreatePeers {
             single: core.single,
@@ -288,16 +291,16 @@ impl Live {
     }
 }
 
-/// How long the answer to the offer in a join request waits. LiveKit's Go SDK refuses an answer that it
-/// reads before it has set its own offer, and the join fails after 5 s. Higher: it joins later.
+/// Delay before answering the offer in a join request from LiveKit's Go SDK. It gives the SDK time
+/// to set its local description. A higher value slows the join.
 const GO_JOINS: Duration = Duration::from_millis(100);
 
-/// Data channels by fixed ids, from protocol 18 on.
+/// Returns whether the client uses negotiated data channels with fixed ids (protocol 18 and later).
 pub(super) fn negotiates_channels(core: &Core) -> bool {
     core.single && PROTOCOL >= 18 && core.protocol >= 18
 }
 
-/// The TURN servers, with credentials that begin now.
+/// Returns the ICE servers, with fresh TURN credentials.
 pub(super) fn ice_servers(core: &Core) -> Vec<proto::IceServer> {
     let servers = core.config.ice_servers.iter();
     servers

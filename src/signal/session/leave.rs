@@ -1,4 +1,4 @@
-//! The end of a session: by the client's wish, by an administrator's, or because the client is gone.
+//! Ends a session: on the client's request, on removal, on timeout, or on drain and shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -19,23 +19,22 @@ use crate::connect::HttpError;
 use crate::convert;
 use crate::token::{self, Claims};
 
-/// So long a client is left alone after a resume. SDKs consider one under way until the media has been up
-/// for some time, two to four seconds, and take a connection that closes before that for its failure:
-/// they join anew.
+/// Minimum time after a resume before the client is asked to resume again. SDKs consider a resume
+/// complete after two to four seconds of media. An earlier close makes them do a full reconnect.
 pub const RESUME_SETTLE: Duration = Duration::from_secs(5);
 
-/// A departure on its way through the log. It is asked for until it is decided; until then the
-/// session keeps its place in the shell.
+/// A leave that is proposed but not yet applied. The session stays alive and retries until the
+/// outcome is known.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leaving {
     pub(super) reason: LeaveReason,
-    /// Whether the participant has been in the room; a join without an answer may still come.
+    /// Whether the participant was seen in the room. If not, its join may still be applied.
     was_in: bool,
 }
 
 impl Leaving {
-    /// `epoch` is the participant's as far as it is known here. If it has a newer one, it is served
-    /// elsewhere and stays, unless its client wants to go.
+    /// Proposes the leave. If the participant's epoch is newer than `epoch`, another node serves
+    /// it, and only a client-initiated leave removes it.
     pub(super) fn propose(core: &mut Core, reason: LeaveReason, epoch: Option<Epoch>) -> Self {
         core.close_signal();
         core.proposals.clear();
@@ -71,7 +70,8 @@ impl Leaving {
         }
     }
 
-    /// After a gap of the feed the departure may be over: somebody else has said it, or the client has joined anew.
+    /// Ends the session if a room snapshot shows that the participant has already left or been
+    /// replaced.
     pub(super) fn handle(self, core: &Core, input: &Input<'_>) -> Flow {
         let Input::Snapshot { room } = input else {
             return Flow::Stay;
@@ -86,7 +86,7 @@ impl Leaving {
     }
 }
 
-/// The room says that this participant is no longer in it: tells the client, and what to do now.
+/// Notifies the client that it was removed from the room, and whether to reconnect.
 pub(super) fn dismiss(core: &mut Core, reason: LeaveReason) -> Flow {
     let action = match reason {
         LeaveReason::ClientInitiated
@@ -95,7 +95,7 @@ pub(super) fn dismiss(core: &mut Core, reason: LeaveReason) -> Flow {
         | LeaveReason::RoomDeleted
         | LeaveReason::RoomClosed
         | LeaveReason::JoinFailure => Action::Disconnect,
-        // The cluster gave up a client that is still here: it may come in again.
+        // The cluster removed a client that is still connected, so let it reconnect.
         LeaveReason::Unknown
         | LeaveReason::ServerShutdown
         | LeaveReason::StateMismatch
@@ -118,7 +118,7 @@ pub(super) fn ask_to_resume(core: &mut Core, reason: i32) {
     }
 }
 
-/// Sends `leave`. Clients that do not know actions yet are told by `can_reconnect`.
+/// Sends a `LeaveRequest`. Older clients read `can_reconnect` instead of `action`.
 pub(super) fn send_leave(core: &mut Core, reason: i32, action: Action) {
     core.reply(Message::Leave(proto::LeaveRequest {
         can_reconnect: action == Action::Reconnect,
@@ -128,22 +128,21 @@ pub(super) fn send_leave(core: &mut Core, reason: i32, action: Action) {
     }));
 }
 
-/// Another node serves this participant now: the client resumes there, and nothing that would end the
-/// session is said to anybody.
+/// Asks the client to resume on its new home, and ends the local session without leaving the room.
 pub(super) fn hand_over(core: &mut Core) -> Flow {
     let reason = proto::DisconnectReason::Migration as i32;
     ask_to_resume(core, reason);
     Flow::End(LeaveReason::Unknown)
 }
 
-/// Sends the client away to join anew.
+/// Asks the client for a full reconnect and leaves the room.
 pub(super) fn expel(core: &mut Core, reason: LeaveReason) -> Flow {
     send_leave(core, reason as i32, Action::Reconnect);
     Flow::Leave(reason)
 }
 
 impl Session {
-    /// Asks the client to resume, which it may do elsewhere.
+    /// Asks the client to resume, so that it moves to another node.
     pub(super) fn handle_drain(&mut self, now: Instant) -> Flow {
         if let Phase::Live(live) = &mut self.phase {
             live.drain(&mut self.core, now);
@@ -159,9 +158,8 @@ impl Session {
         Flow::Stay
     }
 
-    /// While the node may not serve, nobody here knows who serves a client without a connection, and that one begins
-    /// without a word from this session: the client lost its connection or was told to resume, and is sent nothing.
-    /// If it finds nobody it comes back, and goes on here.
+    /// Suspends media to a disconnected client while the node's lease is expired. Another node may
+    /// take over without contacting this session. Media continues if the client resumes here.
     pub(super) fn hush(&mut self) {
         if let Phase::Live(live) = &mut self.phase
             && self.core.lapsed
@@ -171,7 +169,7 @@ impl Session {
         }
     }
 
-    /// The node stops: clients come back through another one.
+    /// Disconnects the client on shutdown, so that it reconnects through another node.
     pub(super) fn handle_shutdown(&mut self) -> Flow {
         match &self.phase {
             Phase::Live(_) => expel(&mut self.core, LeaveReason::ServerShutdown),
@@ -192,8 +190,8 @@ impl Session {
 }
 
 impl Live {
-    /// Sends the client to the room that an administrator has moved it to. It gets a token for that room and
-    /// joins anew, because the room may be on another shard. SDKs then publish their tracks again.
+    /// Moves the client to another room after `MoveParticipant`. It gets a new token and does a
+    /// full reconnect, because that room may be on another shard. SDKs then republish their tracks.
     pub(super) fn follow_move(&self, core: &mut Core) -> Flow {
         let Some(((name, sid), (key, secret))) = self
             .me
@@ -206,7 +204,7 @@ impl Live {
         };
         let Claims { nbf, iat, exp, .. } =
             Claims::valid_for(core.wall(core.now), core.config.refresh_lifetime.as_secs());
-        // What was meant for the former room stays behind.
+        // Drop the claims that apply only to the previous room.
         let mut claims = Claims {
             nbf,
             iat,
@@ -237,8 +235,8 @@ impl Live {
         Flow::Leave(LeaveReason::Migration)
     }
 
-    /// Media goes on meanwhile. A client that does not come back anywhere leaves as others do. One that
-    /// has just resumed is asked a little later.
+    /// Asks the client to resume while its media keeps flowing. The resume timeout applies as
+    /// usual. The request is delayed if the client has just resumed.
     pub(super) fn drain(&mut self, core: &mut Core, now: Instant) {
         if !core.connected {
             return;

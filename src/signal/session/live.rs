@@ -1,4 +1,4 @@
-//! A participant in its room: its state, and where each input goes.
+//! The state of a session whose participant is in the room, and the dispatch of its inputs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,54 +27,55 @@ use crate::media;
 
 #[derive(Debug)]
 pub(super) struct Live {
-    /// Its own record, as the room has it.
+    /// The participant's replicated record.
     pub(super) me: Arc<Participant>,
-    /// The last epoch at which this node was the home. The record can already name the next home's.
+    /// The last epoch in which this node was the home. The record may already have a newer epoch.
     pub(super) epoch: Epoch,
-    /// The newest room seen.
+    /// The newest room state seen.
     pub(super) room: Arc<Room>,
-    /// Version up to which events were seen before they came.
+    /// Room version of the last full state. Events up to this version are skipped.
     seen: Version,
-    /// What the client has been told of others.
+    /// The room and participant state last sent to the client.
     pub(super) told: Told,
-    /// What the client publishes.
+    /// The tracks that the client publishes.
     pub(super) published: Published,
-    /// What the engine has been told to send to it.
+    /// The tracks that the media engine forwards to the client.
     pub(super) subscribed: Subscribed,
-    /// Offers on their way to the engine.
+    /// Rate limiter for the client's offers.
     pub(super) offers: Offers,
-    /// Data messages both ways.
+    /// Data channel queues and sequence numbers.
     pub(super) channels: Channels,
     pub(super) data_tracks: DataTracks,
     pub(super) blob_reads: blobs::BlobReads,
-    /// The proposal to become active has been made.
+    /// Whether an `Activate` proposal is pending.
     pub(super) activating: bool,
-    /// When its token is renewed.
+    /// Time of the next token refresh.
     pub(super) refresh_at: Instant,
-    /// When it is given up, while its signal connection is gone.
+    /// Deadline for the client to resume, set while it has no signal connection.
     pub(super) resume_by: Option<Instant>,
-    /// The client has closed the connection that makes it active.
+    /// Whether the client has closed its primary peer connection.
     pub(super) media_closed: bool,
-    /// When it last came back, here or to this node.
+    /// Time of the client's last resume.
     pub(super) resumed_at: Option<Instant>,
-    /// When it is to be asked to resume.
+    /// Time at which a delayed drain asks the client to resume.
     pub(super) drain_at: Option<Instant>,
-    /// Nothing is sent to it: it has gone, and this node does not know whether another one serves it.
+    /// Whether media to the client is suspended, because another node may be serving it.
     quiet: bool,
-    /// Why it will have been given up then.
+    /// The leave reason to use if the resume deadline passes.
     pub(super) leave_reason: LeaveReason,
-    /// A test wants its signal connection closed at the next resume.
+    /// A simulated signal disconnect requested for the next resume.
     pub(super) disconnect_on_resume: Option<super::resume::Disconnect>,
-    /// When its simulated speech ends.
+    /// End of the speech requested by `SimulateScenario`.
     pub(super) speech_until: Option<Instant>,
-    /// Data that came before the peers of a session that was taken over. The oldest go first.
+    /// Data messages buffered after a takeover until the peers exist. A full queue drops the
+    /// oldest.
     pub(super) held: VecDeque<Arc<DataOut>>,
     pub(super) held_bytes: usize,
-    /// Messages of a session that was taken over which wait for older ones, while it settles.
+    /// Buffer for out-of-order data messages, present for a short time after a takeover.
     pub(super) early: Option<Early>,
-    /// The client has data channels from its former home, and has not said which.
+    /// Whether the client has yet to report the data channels it opened with its previous home.
     pub(super) lacks_channels: bool,
-    /// The candidates of the next answer follow it in messages of their own.
+    /// Whether to send the next answer's candidates as separate trickle messages.
     pub(super) trickles: bool,
 }
 
@@ -110,7 +111,7 @@ impl Live {
         }
     }
 
-    /// Whether the client is sent nothing.
+    /// Suspends or resumes sending media to the client.
     pub(super) fn set_quiet(&mut self, core: &mut Core, quiet: bool) {
         if std::mem::replace(&mut self.quiet, quiet) != quiet {
             core.media(media::Command::SetQuiet { quiet });
@@ -145,7 +146,7 @@ impl Live {
                 Flow::Stay
             }
             Input::Snapshot { room } => self.handle_snapshot(core, now, room),
-            // These go by the session.
+            // `Session` handles these inputs.
             Input::Event { .. }
             | Input::Committed { .. }
             | Input::Resume(_)
@@ -194,7 +195,7 @@ impl Live {
                 return self.handle_failed(core, now);
             }
             Event::Lost => return leave::expel(core, LeaveReason::MediaFailure),
-            // The client resumes, here or elsewhere, as if another node had died.
+            // After a media engine restart, the client resumes as it does after a node failure.
             Event::Restarted => return leave::hand_over(core),
             Event::TrackDescribed { track, codecs } => {
                 self.handle_track_described(core, &track, codecs);
@@ -221,8 +222,8 @@ impl Live {
         Flow::Stay
     }
 
-    /// Events that the newest room contains already are skipped, except that of the own removal:
-    /// that room was seen while the join was on its way.
+    /// Handles a room event. Skips events that the known room state already includes, except this
+    /// participant's removal.
     pub(super) fn handle_event(
         &mut self,
         core: &mut Core,
@@ -268,7 +269,7 @@ impl Live {
             .filter(|me| me.sid == self.me.sid)
     }
 
-    /// Takes a newer room; whether this session is still in it.
+    /// Stores a newer room state. Returns whether this participant is still in the room.
     pub(super) fn adopt(&mut self, core: &Core, room: &Arc<Room>) -> bool {
         self.room = Arc::clone(room);
         match room.participants.get(&core.identity) {
@@ -283,7 +284,7 @@ impl Live {
         }
     }
 
-    /// The room after events were lost.
+    /// Resynchronizes the client and the media engine from the room state after events were lost.
     pub(super) fn handle_snapshot(
         &mut self,
         core: &mut Core,
@@ -348,7 +349,7 @@ impl Live {
                     if participant.home != core.config.node {
                         return leave::hand_over(core);
                     }
-                    // The same home under a new epoch: other nodes refuse relays of the old one.
+                    // The home is unchanged, but other nodes refuse relays with the old epoch.
                     self.publish_again(core);
                     self.confirm_presence(core);
                 }
@@ -393,7 +394,7 @@ impl Live {
         Flow::Stay
     }
 
-    /// A track is new or changed.
+    /// Handles a published or updated track.
     fn handle_track(
         &mut self,
         core: &mut Core,
@@ -509,7 +510,7 @@ impl Live {
     }
 }
 
-/// Whether a track changed in what others care for. That its streams' numbers became known is not.
+/// Returns whether a track change is relevant to other clients. SSRCs, mids and fmtp are ignored.
 fn is_news(before: &Track, track: &Track) -> bool {
     let shown = |track: &Track| {
         let mut track = track.clone();

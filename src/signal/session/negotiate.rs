@@ -1,4 +1,5 @@
-//! Offers, answers and candidates between client and engine, and what becomes of the transports.
+//! Passes offers, answers and ICE candidates between the client and the media engine, and handles
+//! transport state changes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,12 +18,12 @@ use super::live::Live;
 use super::proposals::Purpose;
 use crate::media::{self, Target};
 
-/// How long an offer of a client that is taken over waits for its `sync_state`. LiveKit's Go SDK sends
-/// that a moment after its offer, others send it before. Higher: clients without one resume later.
+/// How long an offer waits for the client's `sync_state` after a takeover. LiveKit's Go SDK sends
+/// it just after the offer, other SDKs before. A higher value delays clients that send none.
 const SYNC_PATIENCE: Duration = Duration::from_millis(250);
 
-/// How long a client that has closed both its media and its signal connection may take to join anew, so that the
-/// others see the same participant.
+/// Grace period after a client closes both its peer and signal connections. A rejoin within it
+/// keeps the participant's sid.
 pub(super) const GONE_AFTER: Duration = Duration::from_secs(1);
 
 /// The part of `RTCIceCandidateInit` that matters.
@@ -33,7 +34,7 @@ struct CandidateInit {
 }
 
 impl Live {
-    /// Clients offer on the publisher connection only.
+    /// Queues an offer from the client. Clients offer only on the publisher connection.
     pub(super) fn handle_offer(&mut self, core: &mut Core, offer: proto::SessionDescription) {
         if offer.r#type != "offer" {
             core.discards.malformed_descriptions += 1;
@@ -46,11 +47,11 @@ impl Live {
         self.send_offer_if_due(core);
     }
 
-    /// Gives the engine the client's newest offer, unless there were too many.
+    /// Passes the client's newest offer to the media engine unless it is delayed or rate limited.
     pub(super) fn send_offer_if_due(&mut self, core: &mut Core) {
         if let Some(offer) = self.offers.take(core.now) {
-            // A client that was taken over and has not said what it has gets new peers. LiveKit's Go SDK
-            // may say it only once these are connected.
+            // Without a `sync_state` after a takeover, create new peers. LiveKit's Go SDK may send
+            // it only after they connect.
             self.lacks_channels |= core.peers_pending && core.single;
             self.create_peers(core, None);
             core.media(media::Command::Offer {
@@ -98,7 +99,7 @@ impl Live {
             proto::SignalTarget::Subscriber if !core.single => Target::Subscriber,
             _ => Target::Publisher,
         };
-        // The last message may say no more than that it is the last.
+        // The final trickle message may carry no candidate.
         if trickle.candidate_init.is_empty() {
             return;
         }
@@ -112,7 +113,7 @@ impl Live {
         }
     }
 
-    /// Which connection makes the participant active.
+    /// Returns the primary peer connection. The participant becomes active when it connects.
     fn primary(core: &Core) -> Target {
         if core.single || core.protocol <= 2 {
             Target::Publisher
@@ -128,7 +129,8 @@ impl Live {
         }
     }
 
-    /// The client of an active participant is here, although a verdict on a node has marked it as awaited.
+    /// Reactivates a connected participant that was marked as awaiting resume when its node was
+    /// declared lost.
     pub(super) fn confirm_presence(&mut self, core: &mut Core) {
         if core.connected && self.me.state == ParticipantState::Active {
             self.activate(core);
@@ -148,8 +150,8 @@ impl Live {
         core.propose(command, Purpose::Activate);
     }
 
-    /// A client closes its connections when it leaves. What it said then on its signal connection may be lost: its
-    /// system throws away what waits for an acknowledgement when the connection closes with something unread.
+    /// Shortens the resume timeout when the client closes its primary peer connection. The client
+    /// is probably leaving, and a TCP reset may have discarded its leave request.
     pub(super) fn handle_closed(&mut self, core: &Core, now: Instant, target: Target) {
         if target == Self::primary(core) {
             self.media_closed = true;
@@ -159,7 +161,8 @@ impl Live {
         }
     }
 
-    /// A client that is still here resumes; one that is not has a little time left to come back.
+    /// Handles a transport failure: asks a connected client to resume, and starts a short resume
+    /// timeout.
     pub(super) fn handle_failed(&mut self, core: &mut Core, now: Instant) -> Flow {
         let wait_until = now + core.config.media_failed_timeout;
         if core.connected {
@@ -171,7 +174,7 @@ impl Live {
         Flow::Stay
     }
 
-    /// Without a common description there is no media; the client starts over.
+    /// Forces a full reconnect after SDP negotiation failed.
     pub(super) fn handle_description_refused(&mut self, core: &mut Core, reason: &str) -> Flow {
         core.discards.malformed_descriptions += 1;
         tracing::warn!(room = %core.room, participant = %core.sid, reason, "description refused");
@@ -179,7 +182,7 @@ impl Live {
     }
 }
 
-/// Takes the candidates out of a description, as messages that follow it (RFC 8838).
+/// Removes the candidates from an SDP and returns them as trickle messages (RFC 8838).
 fn take_candidates(sdp: &mut String) -> Vec<proto::TrickleRequest> {
     let (mut rest, mut trickles) = (String::new(), Vec::new());
     // The engine writes all candidates into one section, after its mid.

@@ -1,6 +1,7 @@
-//! Limits how often a client's offers reach the engine. Each offer takes time on the thread that
-//! all media of the shard shares. Beyond the limit only the newest offer is kept, and it waits for
-//! its turn. An offer also waits where the client is not ready for what follows from it.
+//! Rate limits a client's SDP offers, because each one uses CPU time on the shard's media thread.
+//!
+//! Above the limit, only the newest offer is queued. An offer can also be delayed until the client
+//! is ready for the answer.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,9 @@ use livekit_protocol as proto;
 
 use crate::config::SessionLimits;
 
-/// Bytes of offers per second that a client may send besides.
+/// Limit on a client's SDP bytes per second, in addition to the limit on offers.
 const BYTES_PER_SECOND: u32 = 1_000_000;
-/// Offers without a wait, as a multiple of the rates per second: a client in a large room begins
-/// with several.
+/// Burst allowance, as time at the full rate. A client in a large room starts with several offers.
 const BURST: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -34,23 +34,23 @@ impl Offers {
         }
     }
 
-    /// Takes an offer. Returns whether it replaces one, which stays without an answer.
+    /// Queues an offer. Returns whether it replaced an older offer, which gets no answer.
     pub(super) fn put(&mut self, offer: proto::SessionDescription) -> bool {
         self.waiting.replace(offer).is_some()
     }
 
-    /// Lets offers wait for this long from now on, or until [`Self::release`]. Called again, it changes
-    /// nothing.
+    /// Delays offers for the given duration or until [`Self::release`]. Repeated calls do not
+    /// extend the delay.
     pub(super) fn hold(&mut self, now: Instant, patience: Duration) {
         self.held_until.get_or_insert(now + patience);
     }
 
-    /// Offers need not wait for the client any more.
+    /// Cancels the delay set by [`Self::hold`].
     pub(super) const fn release(&mut self) {
         self.held_until = None;
     }
 
-    /// The offer that waits, if it may go to the engine now.
+    /// Returns the queued offer if it is due.
     pub(super) fn take(&mut self, now: Instant) -> Option<proto::SessionDescription> {
         if self.held_until.is_some_and(|until| until > now) {
             return None;
@@ -61,7 +61,7 @@ impl Offers {
         self.waiting.take()
     }
 
-    /// When the offer that waits may go.
+    /// Returns when the queued offer is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.waiting.as_ref()?;
         self.limiter.ready_at().max(self.held_until)
@@ -76,7 +76,7 @@ mod tests {
     use crate::media;
     use crate::session::testing::World;
 
-    /// Numbers of the offers that the engine has had since the last call.
+    /// Returns the ids of the offers passed to the media engine since the last call.
     fn taken(world: &mut World, seat: usize) -> Vec<u32> {
         let media = world.seats[seat].take_media().into_iter();
         let offers = media.filter_map(|command| match command {
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_flood_of_offers_the_engine_gets_few_and_the_newest() {
+    fn offer_flood_is_rate_limited_and_keeps_the_newest_offer() {
         let mut world = World::new();
         let (alice, bob) = (world.enter("alice"), world.enter("bob"));
         for id in 1..=500 {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn large_offers_are_taken_less_often() {
+    fn large_offers_are_rate_limited_by_size() {
         let mut world = World::new();
         let alice = world.enter("alice");
         for id in 1..=500 {

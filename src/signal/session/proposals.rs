@@ -1,8 +1,8 @@
-//! A session's changes on their way to the log: one at a time, in order.
+//! A session's bounded queue of Raft proposals. One proposal is in flight at a time.
 //!
-//! Two proposals under way at once could be applied in either order, so a mute could overtake its
-//! unmute. The queue is bounded: what the session itself must bring about is merged per subject and
-//! asked for again when there was no quorum; what the client asked for fails and says so.
+//! Concurrent proposals could be applied in either order, which could swap a mute and an unmute.
+//! State updates are coalesced by purpose and retried while the log is unavailable. Requests that
+//! expect a response fail instead.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -14,18 +14,18 @@ use prost::Message as _;
 
 use super::CommitError;
 
-/// Bytes of client requests that wait. A request larger than that waits alone.
+/// Maximum total size of queued client requests. A single larger request is still accepted.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 
-/// What a proposal is for, and whom its outcome concerns.
+/// The purpose of a proposal, which determines how its outcome is handled.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Purpose {
     Join,
-    /// To become the participant's home.
+    /// Make this node the participant's home.
     Adopt,
     Activate,
     Leave,
-    /// A new track, or a new encoding of a track that is there already.
+    /// Publish a new track, or add a codec to an existing track.
     Publish {
         track: TrackSid,
         fresh: bool,
@@ -36,18 +36,18 @@ pub(super) enum Purpose {
     Mute(TrackSid),
     Subscriptions,
     DataSubscriptions,
-    /// With the request to answer if it fails.
+    /// A data track change, with the request to echo in an error response.
     DataTrack(Option<Box<proto::request_response::Request>>),
     SubscriptionPermission,
     Metadata(proto::UpdateParticipantMetadata),
     AudioTrack(proto::UpdateLocalAudioTrack),
     VideoTrack(proto::UpdateLocalVideoTrack),
-    /// By the client's id for the request.
+    /// Store a data blob. Holds the client's request id and the key.
     StoreDataBlob(u32, proto::DataBlobKey),
 }
 
 impl Purpose {
-    /// Asked for again until it is decided.
+    /// Returns whether the proposal is retried until it is applied or rejected.
     fn is_persistent(&self) -> bool {
         match self {
             Self::Adopt
@@ -70,7 +70,7 @@ impl Purpose {
         }
     }
 
-    /// Bytes of the client's request that it keeps.
+    /// Returns the size in bytes of the retained client request.
     fn size(&self) -> usize {
         match self {
             Self::Publish { request, .. } => request.encoded_len(),
@@ -79,7 +79,7 @@ impl Purpose {
         }
     }
 
-    /// The newer one says it all.
+    /// Returns whether this proposal supersedes `older`.
     fn replaces(&self, older: &Self) -> bool {
         self == older
             && matches!(
@@ -110,14 +110,14 @@ pub(super) struct Proposals {
     waiting_max: usize,
 }
 
-/// What an outcome means for the queue.
+/// The effect of a commit result on the queue.
 #[derive(Debug)]
 pub(super) enum Landed {
-    /// Not one of ours, or one that is asked for again.
+    /// The result does not belong to the proposal in flight.
     Nothing,
-    /// The one that was under way.
+    /// The proposal in flight was applied or rejected.
     Decided(Box<Proposal>),
-    /// The one that was under way and those behind it that the client waits for.
+    /// The log is unavailable. Holds the in-flight and queued proposals that are not retried.
     Failed(Vec<Proposal>),
 }
 
@@ -131,15 +131,15 @@ impl Proposals {
         }
     }
 
-    /// Queues a proposal. Full: a client's request is refused, the session's own ones are taken
-    /// (they are merged, so there are at most a few per track).
+    /// Queues a proposal. Returns false if the queue is full. Retried proposals are always
+    /// accepted, because coalescing limits them to a few per track.
     pub(super) fn push(&mut self, proposal: Proposal) -> bool {
         let older = self
             .waiting
             .iter_mut()
             .find(|waiting| proposal.purpose.replaces(&waiting.purpose));
         if let Some(older) = older {
-            // With its own id: the older one may have been applied without our knowing.
+            // Use the new id, because the older proposal may already have been applied.
             older.request = proposal.request;
             older.command = proposal.command;
             return true;
@@ -158,7 +158,8 @@ impl Proposals {
             || bytes > 0 && bytes + proposal.purpose.size() > WAITING_BYTES_MAX
     }
 
-    /// The waiting command for a purpose, to be added to; it goes by a new id from then on.
+    /// Returns the queued command for `purpose` so that the caller can extend it, and assigns it
+    /// the id `request`.
     pub(super) fn waiting_mut(
         &mut self,
         purpose: &Purpose,
@@ -172,7 +173,7 @@ impl Proposals {
         Some(&mut waiting.command)
     }
 
-    /// Whether one of this purpose waits or is under way.
+    /// Returns whether a proposal with this purpose is queued or in flight.
     pub(super) fn has(&self, purpose: &Purpose) -> bool {
         let mut all = self.waiting.iter().chain(&self.flying);
         all.any(|proposal| proposal.purpose == *purpose)
@@ -188,12 +189,12 @@ impl Proposals {
         self.waiting.is_empty() && self.flying.is_none()
     }
 
-    /// Drops what waits; what is under way stays.
+    /// Drops the queued proposals but keeps the one in flight.
     pub(super) fn clear(&mut self) {
         self.waiting.clear();
     }
 
-    /// Nothing is asked for any more, and no outcome is waited for.
+    /// Drops all proposals, including the one in flight, and cancels retries.
     pub(super) fn end(&mut self) {
         self.clear();
         self.flying = None;
@@ -210,7 +211,7 @@ impl Proposals {
         Some(asked)
     }
 
-    /// Takes an outcome.
+    /// Completes the proposal in flight, and schedules a retry if the log was unavailable.
     pub(super) fn land(
         &mut self,
         now: Instant,
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_under_way_at_a_time_in_order() {
+    fn proposals_are_sent_in_order_one_at_a_time() {
         let now = testing::start();
         let mut proposals = Proposals::new(8);
         assert!(proposals.push(proposal(1, metadata())));
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn without_quorum_requests_fail_and_duties_are_asked_for_again() {
+    fn without_quorum_client_requests_fail_and_state_updates_are_retried() {
         let now = testing::start();
         let mut proposals = Proposals::new(8);
         assert!(proposals.push(proposal(1, Purpose::Activate)));
@@ -297,7 +298,7 @@ mod tests {
         assert!(proposals.take_off().is_some());
         let Landed::Failed(failed) = proposals.land(now, RequestId(1), Some(&unavailable()), RETRY)
         else {
-            panic!("the request behind fails");
+            panic!("the queued request must fail");
         };
         assert_eq!(failed.len(), 1);
         assert_eq!(failed[0].request, RequestId(2));
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_is_bounded_and_merged() {
+    fn full_queue_refuses_requests_and_coalesces_mutes() {
         let mut proposals = Proposals::new(1);
         assert!(proposals.push(proposal(1, metadata())));
         assert!(!proposals.push(proposal(2, metadata())));

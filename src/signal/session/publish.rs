@@ -1,8 +1,8 @@
-//! What the client publishes: tracks added, described, muted, watched and ended.
+//! The client's published tracks: adding, describing, muting, dynacast and unpublishing.
 //!
-//! A track is announced to the others by the log, once the engine has described it; until then only
-//! the client knows of it. The engine is told at once, before the log has decided, because the
-//! client's offer may follow on the heels of its request.
+//! A track is announced to other participants once the media engine has reported its codecs. The
+//! engine learns of a track before the proposal commits, because the client's offer may follow its
+//! request immediately.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,30 +25,30 @@ use super::{CommitError, rejoin};
 use crate::convert;
 use crate::media;
 
-/// How long nobody must want a layer before its publisher may drop it (LiveKit's
-/// `dynacast_pause_delay`). When it falls, viewers that come and go cost key frames.
+/// How long a layer must have no subscriber before its publisher may pause it (LiveKit's
+/// `dynacast_pause_delay`). A lower value costs more key frames when subscribers change.
 const LOWER_AFTER: Duration = Duration::from_secs(5);
 
-/// The client's tracks by sid. The session is their only writer, but for `muted`.
+/// The client's tracks by sid. Only the session changes them, except for `muted`.
 #[derive(Debug, Default)]
 pub(super) struct Published {
     tracks: BTreeMap<TrackSid, Own>,
-    /// Tracks of the former session under this sid, each with the end of its wait for the client.
+    /// Tracks of the previous session with this sid, each with its deadline for republishing.
     inherited: BTreeMap<TrackSid, Instant>,
 }
 
 #[derive(Debug)]
 struct Own {
     track: Track,
-    /// By which the client knows it until it has the reply.
+    /// The client's id for the track, used until it receives the sid.
     cid: String,
-    /// The log has it.
+    /// Whether the publication is committed.
     committed: bool,
-    /// The client knows that it has a subscriber.
+    /// Whether `TrackSubscribed` was sent to the client.
     subscriber_told: bool,
-    /// Best quality that the client has been told to send.
+    /// The highest quality last requested from the client.
     wanted: Option<Quality>,
-    /// A lower one that it will be told when the time has come.
+    /// A scheduled quality reduction and its due time.
     lower: Option<(Instant, Quality)>,
 }
 
@@ -61,13 +61,13 @@ impl Published {
             .min()
     }
 
-    /// Keeps the tracks that the record of a new join has: see [`rejoin`].
+    /// Retains the previous session's tracks until the client republishes them. See [`rejoin`].
     pub(super) fn inherit(&mut self, now: Instant, me: &Participant) {
         let until = now + rejoin::REPUBLISH_WITHIN;
         self.inherited = me.tracks.keys().map(|sid| (sid.clone(), until)).collect();
     }
 
-    /// The tracks of a session that was taken over, as the room has them.
+    /// Restores the tracks from the participant's replicated record after a takeover.
     pub(super) fn of(me: &Participant) -> Self {
         let own = |track: &Arc<Track>| Own {
             cid: track
@@ -152,7 +152,8 @@ impl Live {
         self.begin_track(core, track, request.cid, false);
     }
 
-    /// Publishes under the sid of an inherited track. The log gets the new encodings with their description.
+    /// Publishes a track under the sid of an inherited track. Its codecs are proposed once the
+    /// media engine reports them.
     fn continue_track(&mut self, core: &mut Core, former: &Track, new: Track, cid: String) {
         self.published.inherited.remove(&former.sid);
         let muted = new.muted;
@@ -228,7 +229,7 @@ impl Live {
         Ok(())
     }
 
-    /// A backup codec of a track that is published already.
+    /// Adds a backup codec to a published track.
     fn add_codecs(&mut self, core: &mut Core, sid: TrackSid, request: proto::AddTrackRequest) {
         let epoch = self.epoch;
         let Some(own) = self.published.tracks.get_mut(&sid) else {
@@ -285,7 +286,7 @@ impl Live {
                 own.committed = true;
                 send_published(core, request.cid, &own.track);
             }
-            // Ended before it began; the log forgets it as well.
+            // The track ended before its publication committed, so unpublish it now.
             (Ok(_), None) => self.propose_unpublish(core, sid),
             (Err(error), known) => {
                 if fresh && known.is_some() {
@@ -296,7 +297,7 @@ impl Live {
         }
     }
 
-    /// The engine knows a track's encodings: others are told of it from now on.
+    /// Stores the codecs that the media engine negotiated for a track, and announces the track.
     pub(super) fn handle_track_described(
         &mut self,
         core: &mut Core,
@@ -321,7 +322,8 @@ impl Live {
         }
     }
 
-    /// Proposes the own record of a track; whether there was room for it.
+    /// Proposes the session's copy of a track. Returns false if the track is unknown or the queue
+    /// is full.
     pub(super) fn propose_track(
         &mut self,
         core: &mut Core,
@@ -340,12 +342,12 @@ impl Live {
         core.propose(command, purpose)
     }
 
-    /// The client took a track out of its offer.
+    /// Unpublishes a track that the client removed from its offer.
     pub(super) fn handle_track_ended(&mut self, core: &mut Core, sid: &TrackSid) {
         if let Some(own) = self.published.tracks.get(sid) {
             let committed = own.committed;
             self.forget(core, sid);
-            // If the log does not have it yet, its publication is undone when it is through.
+            // An uncommitted track is unpublished when its publication commits.
             if committed {
                 self.propose_unpublish(core, sid);
             }
@@ -387,10 +389,10 @@ impl Live {
         core.propose(command, Purpose::Mute(sid));
     }
 
-    /// The room says how one of the client's own tracks stands.
+    /// Reconciles one of the client's tracks with its replicated state.
     pub(super) fn handle_own_track(&mut self, core: &mut Core, track: &Arc<Track>) {
         let Some(own) = self.published.tracks.get_mut(&track.sid) else {
-            // Its publication was given up for lack of an answer and went through after all.
+            // The publication timed out but was applied later, so roll it back.
             let unpublish = Purpose::Unpublish(track.sid.clone());
             if !core.proposals.has(&unpublish) && !self.published.inherited.contains_key(&track.sid)
             {
@@ -414,7 +416,7 @@ impl Live {
         self.notice_any_subscriber(core);
     }
 
-    /// After events were lost: the client's tracks as the room has them.
+    /// Reconciles all of the client's tracks with the room state after events were lost.
     pub(super) fn compare_own_tracks(&mut self, core: &mut Core) {
         let me = Arc::clone(&self.me);
         let gone: Vec<TrackSid> = self
@@ -432,7 +434,7 @@ impl Live {
         }
     }
 
-    /// Tells the client, once per track, that somebody subscribed to it.
+    /// Sends `TrackSubscribed` for each track whose first subscriber is `subscriber`.
     pub(super) fn notice_subscriber(&mut self, core: &mut Core, subscriber: &Participant) {
         for (sid, own) in &mut self.published.tracks {
             let Some(track) = self.me.tracks.get(sid).filter(|_| !own.subscriber_told) else {
@@ -462,7 +464,7 @@ impl Live {
         }
     }
 
-    /// Tells the engine, which is new to them, of all tracks.
+    /// Publishes all of the client's tracks to the media engine under the current epoch.
     pub(super) fn publish_again(&self, core: &mut Core) {
         for own in self.published.tracks.values() {
             core.media(media::Command::Publish {
@@ -478,7 +480,8 @@ impl Live {
         }
     }
 
-    /// More is wanted at once, less after a while.
+    /// Updates the quality requested from the publisher (dynacast). Increases apply immediately,
+    /// decreases after a delay.
     pub(super) fn handle_quality_wanted(
         &mut self,
         core: &mut Core,
@@ -511,7 +514,7 @@ impl Live {
         }
     }
 
-    /// What a client that resumes may have missed: replies to its requests, and what is wanted.
+    /// Resends the publish responses and quality updates that a resuming client may have missed.
     pub(super) fn repeat_published(&mut self, core: &mut Core) {
         for own in self.published.tracks.values() {
             if own.committed && !own.track.announced {
@@ -528,7 +531,7 @@ impl Live {
     }
 }
 
-/// The room no longer has one of the client's own tracks: an administrator or a permission took it.
+/// Notifies the client that an administrator or a permission change unpublished its track.
 pub(super) fn handle_own_track_gone(live: &mut Live, core: &mut Core, sid: &TrackSid) {
     if live.published.tracks.contains_key(sid) {
         live.forget(core, sid);
@@ -545,7 +548,7 @@ fn send_published(core: &mut Core, cid: String, track: &Track) {
     }));
 }
 
-/// `Off` is below `Low` here, unlike in its number.
+/// Orders qualities with `Off` lowest, unlike their protobuf values.
 fn rank(quality: Quality) -> u8 {
     match quality {
         Quality::Off => 0,
@@ -586,20 +589,20 @@ fn send_quality(core: &mut Core, own: &Own) {
     ));
 }
 
-/// `vp8` of `video/vp8`: how clients name codecs here.
+/// Returns the MIME subtype, such as `vp8` for `video/vp8`.
 fn short_codec(mime: &str) -> &str {
     mime.split_once('/').map_or(mime, |(_, codec)| codec)
 }
 
-/// Takes what the engine knows of an encoding, and keeps what the client announced where it knows
-/// nothing. Returns the MIME type that the client had announced, if it uses another one.
+/// Merges a negotiated codec into `codecs`, keeping the client's declared values for unset fields.
+/// Returns the declared MIME type if it differs from the negotiated one.
 fn merge(codecs: &mut Vec<TrackCodec>, mut described: TrackCodec) -> Option<String> {
     described.mime.make_ascii_lowercase();
     let has_id = |known: &&TrackCodec| !known.cid.is_empty() && known.cid == described.cid;
     let has_mime = |known: &&TrackCodec| known.mime.is_empty() || known.mime == described.mime;
     let is_free = |known: &&TrackCodec| described.cid.is_empty() || known.mid.is_empty();
     let find = |is_it: &dyn Fn(&&TrackCodec) -> bool| codecs.iter().position(|known| is_it(&known));
-    // Under its id an encoding may turn out to use another codec than the client announced.
+    // Match by cid first, because the negotiated codec may differ from the declared one.
     let index = find(&|known| has_id(known) && has_mime(known))
         .or_else(|| find(&has_id))
         .or_else(|| find(&|known| has_mime(known) && is_free(known)));

@@ -1,4 +1,5 @@
-//! What the client says, request by request. Those with a subject of their own go to its file.
+//! Dispatches the client's signal requests, and handles metadata, track updates and simulated
+//! scenarios.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -160,7 +161,7 @@ impl Live {
         self.propose_track(core, &sid, Purpose::VideoTrack(request));
     }
 
-    /// Older clients say so that their layers changed size.
+    /// Handles `UpdateVideoLayers`, with which older clients report new layer sizes.
     fn handle_layers(&mut self, core: &mut Core, request: proto::UpdateVideoLayers) {
         let sid = TrackSid(request.track_sid);
         let Some(codec) = self
@@ -208,8 +209,7 @@ impl Live {
             Some(Scenario::LeaveRequestFullReconnect(true)) => {
                 leave::expel(core, LeaveReason::Unknown)
             }
-            // As if the node went away: the signal connection ends without a word, the client
-            // resumes or joins anew.
+            // Simulate a node failure by closing the signal connection without a leave message.
             Some(Scenario::NodeFailure(true)) => {
                 core.close_signal();
                 Flow::Leave(LeaveReason::ServerShutdown)

@@ -1,8 +1,8 @@
-//! A client that lost its signal connection and comes back for its session.
+//! Resumes a session after the client lost its signal connection.
 //!
-//! Same node: everything is still here, so the client gets a new connection, the news it missed, and
-//! brings its media up again by an offer of its own. A node that takes a session over
-//! ([`super::adopt`]) answers the same way, from the replicated record.
+//! On the same node, the client receives the updates it missed and restarts its media with a new
+//! offer. After a takeover ([`super::adopt`]), the new home responds in the same way from the
+//! replicated record.
 
 use std::time::Instant;
 
@@ -20,17 +20,17 @@ use super::{Phase, Resuming, Session, join, leave};
 use crate::convert;
 use crate::media;
 
-/// What a test has asked for at the next resume.
+/// When `SimulateScenario` closes the signal connection during the next resume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Disconnect {
     AfterMessages,
     AtOnce,
 }
 
-/// Receive states looked at in one `sync_state`.
+/// Maximum number of data channel receive states read from one `sync_state`.
 const RECEIVE_STATES_MAX: usize = 4096;
 
-/// First and only message for a client that wants a session back which is not here: it joins anew.
+/// Returns the response to a resume of an unknown session. It asks for a full reconnect.
 #[must_use]
 pub fn refusal() -> SignalResponse {
     SignalResponse {
@@ -44,19 +44,21 @@ pub fn refusal() -> SignalResponse {
 }
 
 impl Session {
-    /// The client may come back; one that has not joined yet may not.
+    /// Starts the resume timeout after the signal connection closed. An incomplete join cannot be
+    /// resumed.
     pub(super) fn handle_signal_closed(&mut self, now: Instant) -> Flow {
         self.core.connected = false;
         if let Phase::Adopting(_) = &self.phase {
-            // Whoever it turns to next takes the participant over from the log's record.
+            // The next node that the client contacts takes over from the replicated record.
             return Flow::End(LeaveReason::Unknown);
         }
         if let Phase::Live(live) = &mut self.phase {
             let config = &self.core.config;
-            // One whose media never came up has hardly been here.
+            // A participant whose media never connected gets a shorter timeout.
             let wait = match live.me.state {
                 _ if live.media_closed => GONE_AFTER,
-                // A job runs again only after its agent has left. Agents resume at once, or join anew.
+                // Agents get the shorter timeout, because a job restarts only after its agent has
+                // left.
                 ParticipantState::Active if live.me.extension.job.is_none() => {
                     config.resume_timeout
                 }
@@ -68,7 +70,7 @@ impl Session {
     }
 
     pub(super) fn handle_resume(&mut self, now: Instant, resuming: Resuming) -> Flow {
-        // The shell asks `is_resumable_by` first.
+        // The caller has checked `is_resumable_by`.
         if let Phase::Adopting(adoption) = &mut self.phase {
             self.core.connected = true;
             adoption.replace(resuming);
@@ -99,9 +101,9 @@ impl Live {
             self.wait_for_resume(now + core.config.resume_timeout);
             return Flow::Stay;
         }
-        // The newer token is the one to go on with.
+        // Keep the later expiry of the two tokens.
         core.claims.exp = core.claims.exp.max(resuming.claims.exp);
-        // Clients drop everything that comes before this.
+        // Clients drop all messages before the `ReconnectResponse`.
         core.reply(Message::Reconnect(proto::ReconnectResponse {
             ice_servers: join::ice_servers(core),
             client_configuration: Some(join::client_configuration()),
@@ -113,7 +115,7 @@ impl Live {
         self.refresh_token(core, now);
         self.repeat_published(core);
         if !core.single {
-            // Without effect for a session that was just taken over: its peers are still to come.
+            // This has no effect directly after a takeover, when the peers do not exist yet.
             core.media(media::Command::RestartIce);
         }
         if disconnect == Some(Disconnect::AfterMessages) {
@@ -127,7 +129,8 @@ impl Live {
         }
     }
 
-    /// The client's view of its session. If it publishes what we do not know, it starts over.
+    /// Reconciles the session with the client's `SyncState`. An unknown published track forces a
+    /// full reconnect.
     pub(super) fn handle_sync_state(&mut self, core: &mut Core, state: &proto::SyncState) -> Flow {
         let unknown = state
             .publish_tracks
@@ -161,7 +164,7 @@ impl Live {
         Flow::Stay
     }
 
-    /// Only what the room does not know yet is proposed.
+    /// Proposes the subscriptions in a `SyncState` that differ from the replicated state.
     fn handle_synced_subscription(&mut self, core: &mut Core, said: &proto::UpdateSubscription) {
         let wishes = &self.me.subscriptions;
         let changed = said

@@ -1,8 +1,8 @@
-//! What the client receives: its wishes into the log, the log's answer into the engine.
+//! The client's subscriptions: proposes its requests and applies the result to the media engine.
 //!
-//! What is to be sent is read from the room ([`placement::is_subscribed`]) and compared with what
-//! the engine has been told; the difference goes out. So wishes, permissions, tracks that come and
-//! go, and a resumed session all end here.
+//! The desired subscriptions come from the room state ([`placement::is_subscribed`]). The session
+//! compares them with the engine's subscriptions and sends the difference. This covers requests,
+//! permission changes, track changes and resumes alike.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,13 +28,14 @@ use crate::media::{self, Settings};
 
 #[derive(Debug)]
 pub(super) struct Subscribed {
-    /// What the engine has been told, per track.
+    /// The subscriptions last sent to the media engine.
     told: BTreeMap<TrackSid, Told>,
-    /// What the client said about tracks, also before it received them.
+    /// The client's requested settings per track, including tracks that it does not receive yet.
     wishes: BTreeMap<TrackSid, Wish>,
-    /// Starts with the lowest layer, because the client will say how large it shows a track.
+    /// Whether the client uses adaptive stream. Video then starts at the lowest layer until the
+    /// client reports a size.
     adaptive: bool,
-    /// Wishes have changed.
+    /// Whether the track settings changed since the last `take_changed`.
     changed: bool,
 }
 
@@ -58,7 +59,7 @@ pub(super) struct Wish {
     fps_max: u32,
 }
 
-/// Wishes kept about tracks that are not received now. Beyond it those are forgotten.
+/// Number of stored track settings at which those of unpublished tracks are evicted.
 const WISHES_MAX: usize = 4096;
 
 impl Subscribed {
@@ -80,12 +81,12 @@ impl Subscribed {
         self.changed = true;
     }
 
-    /// The engine was told nothing yet.
+    /// Forgets the subscriptions sent to the media engine, so that all are sent again.
     pub(super) fn forget_told(&mut self) {
         self.told.clear();
     }
 
-    /// Whether wishes have changed since this was asked last.
+    /// Returns whether the track settings changed since the last call.
     pub(super) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
@@ -115,7 +116,7 @@ impl Subscribed {
 }
 
 impl Wish {
-    /// The lowest layer that fills the size wanted, whichever way up it is.
+    /// Returns the lowest layer that covers the requested size, regardless of orientation.
     fn quality_of(&self, track: &Track) -> Quality {
         let wanted = shorter_side(self.size);
         if wanted == 0 {
@@ -130,7 +131,7 @@ impl Wish {
                     0 => shorter_side(track.size) / scale(layer.quality),
                     size => size,
                 };
-                // Sizes are rounded to even numbers on the way.
+                // Allow for sizes that were rounded to even numbers.
                 size.saturating_add(2) >= wanted
             })
             .map_or(Quality::High, |layer| layer.quality)
@@ -141,7 +142,7 @@ fn shorter_side(size: Size) -> u32 {
     size.width.min(size.height)
 }
 
-/// By how much a layer is smaller than the whole, where the publisher does not say.
+/// Returns the default downscale factor of a layer whose size the publisher omitted.
 fn scale(quality: Quality) -> u32 {
     match quality {
         Quality::Low => 4,
@@ -151,7 +152,7 @@ fn scale(quality: Quality) -> u32 {
 }
 
 impl Live {
-    /// Brings the engine in line for everybody's tracks.
+    /// Reconciles the media engine's subscriptions for all tracks in the room.
     pub(super) fn subscribe_to_all(&mut self, core: &mut Core) {
         let room = Arc::clone(&self.room);
         let gone: Vec<TrackSid> = self
@@ -169,7 +170,7 @@ impl Live {
         }
     }
 
-    /// The same for one publisher's.
+    /// Reconciles the media engine's subscriptions for one publisher's tracks.
     pub(super) fn subscribe_to(&mut self, core: &mut Core, publisher: &Arc<Participant>) {
         for track in publisher.tracks.values() {
             let wanted = placement::is_subscribed(&self.me, publisher, track);
@@ -202,7 +203,7 @@ impl Live {
         });
     }
 
-    /// A wish or the track's layers changed.
+    /// Updates a subscription after its settings or the track's layers changed.
     fn adjust(&mut self, core: &mut Core, track: &Track) {
         let settings = self.subscribed.settings(track);
         if let Some(told) = self.subscribed.told.get_mut(&track.sid)
@@ -225,7 +226,7 @@ impl Live {
         }
     }
 
-    /// A publisher left; there are no events for its tracks.
+    /// Unsubscribes from all tracks of a departed publisher. A leave emits no per-track events.
     pub(super) fn unsubscribe_from(&mut self, core: &mut Core, publisher: &ParticipantSid) {
         let tracks: Vec<TrackSid> = self
             .subscribed
@@ -239,7 +240,7 @@ impl Live {
         }
     }
 
-    /// The client wants tracks or does not want them any more.
+    /// Handles the client's request to subscribe or unsubscribe.
     pub(super) fn handle_subscription(
         &mut self,
         core: &mut Core,
@@ -298,7 +299,7 @@ impl Live {
         core.propose(command, Purpose::Subscriptions);
     }
 
-    /// The client says how it shows tracks.
+    /// Applies the client's requested size, quality and frame rate to subscribed tracks.
     pub(super) fn handle_track_setting(
         &mut self,
         core: &mut Core,
@@ -320,7 +321,7 @@ impl Live {
         }
     }
 
-    /// Tracks that a resuming client has switched off.
+    /// Disables the tracks that a resuming client reports as disabled.
     pub(super) fn disable_tracks(&mut self, core: &mut Core, sids: &[String]) {
         for sid in sids.iter().take(core.config.limits.tracks_per_request_max) {
             let sid = TrackSid(sid.clone());
@@ -352,7 +353,7 @@ impl Live {
         self.adjust(core, track);
     }
 
-    /// The client says who may subscribe to it.
+    /// Proposes which participants may subscribe to the client's tracks.
     pub(super) fn handle_subscription_permission(
         &mut self,
         core: &mut Core,
@@ -376,7 +377,7 @@ impl Live {
     }
 }
 
-/// Tells the client why it does not get a track.
+/// Sends the client a subscription error for a track.
 pub(super) fn send_error(core: &mut Core, track: &TrackSid, error: SubscriptionError) {
     core.reply(Message::SubscriptionResponse(proto::SubscriptionResponse {
         track_sid: track.to_string(),

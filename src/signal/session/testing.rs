@@ -1,4 +1,4 @@
-//! A room full of sessions around a real state, without a node: what the tests of this crate share.
+//! Test harness that runs the sessions of one room against a real state machine, without a node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::data::DataOut;
 use crate::media;
 use crate::token::{Claims, Keys, VideoGrant};
 
-/// The one place where tests take an instant: an epoch to count from.
+/// Returns the start instant of a test. No other test code reads the clock.
 #[expect(
     clippy::disallowed_methods,
     reason = "tests need one instant to count from"
@@ -68,7 +68,7 @@ pub(crate) fn parameters(single: bool) -> JoinParameters {
     }
 }
 
-/// A session and what came out of it.
+/// A session under test and its recorded outputs.
 #[derive(Debug)]
 pub(crate) struct Seat {
     pub(crate) session: Session,
@@ -76,11 +76,11 @@ pub(crate) struct Seat {
     pub(crate) media: Vec<media::Command>,
     pub(crate) closed: Vec<Close>,
     pub(crate) refused: Option<HttpError>,
-    /// Epoch that it claims the session with, if it takes one over.
+    /// The epoch of the session's claim, if it started a takeover.
     pub(crate) claimed: Option<Epoch>,
-    /// The epoch that its claim replaces.
+    /// The epoch that the session's claim replaces.
     pub(crate) replaced: Option<Epoch>,
-    /// It has a signal connection.
+    /// Whether the signal connection is open.
     pub(crate) connected: bool,
 }
 
@@ -90,12 +90,12 @@ impl Seat {
         std::mem::take(&mut self.replies)
     }
 
-    /// Orders to the engine since the last call.
+    /// Returns the media engine commands since the last call.
     pub(crate) fn take_media(&mut self) -> Vec<media::Command> {
         std::mem::take(&mut self.media)
     }
 
-    /// Participants of the updates since the last call, other replies thrown away.
+    /// Returns the participant updates since the last call and discards other responses.
     pub(crate) fn take_updates(&mut self) -> Vec<proto::ParticipantInfo> {
         let updates = self.take().into_iter().filter_map(|reply| match reply {
             Message::Update(update) => Some(update.participants),
@@ -112,9 +112,9 @@ pub(crate) struct World {
     pub(crate) state: State,
     pub(crate) config: Arc<SessionConfig>,
     pub(crate) seats: Vec<Seat>,
-    /// The log has no quorum: proposals come to nothing.
+    /// Simulates a lost quorum: all proposals fail.
     pub(crate) minority: bool,
-    /// Proposals wait. Once this is over, one log entry carries them all.
+    /// Queues proposals while set. They are then applied as one log entry.
     pub(crate) busy: bool,
     /// Outcomes arrive before the events, not after them.
     pub(crate) outcome_first: bool,
@@ -124,7 +124,7 @@ pub(crate) struct World {
     requests: u128,
     joined: u8,
     proposals: VecDeque<(Option<usize>, RequestId, Command)>,
-    /// Data on its way, for inspection.
+    /// All data messages that the sessions have sent.
     pub(crate) data: Vec<Arc<DataOut>>,
 }
 
@@ -163,7 +163,7 @@ impl World {
             .expect("the room is there")
     }
 
-    /// Joins and runs until nothing happens any more.
+    /// Joins and runs until all sessions are idle.
     pub(crate) fn join(&mut self, claims: Claims, parameters: JoinParameters) -> usize {
         let seat = self.begin_join(claims, parameters);
         self.run();
@@ -174,7 +174,7 @@ impl World {
         self.begin_join_as(Connect { claims, parameters }, None)
     }
 
-    /// A new client takes over the sid of a seat.
+    /// Joins a new client that reuses the sid of session `former`.
     pub(crate) fn rejoin(&mut self, former: usize) -> usize {
         let former = &self.seats[former].session;
         let connect = Connect {
@@ -238,7 +238,7 @@ impl World {
         seat
     }
 
-    /// The same, until the client has been answered.
+    /// Takes over a session on node 2 and runs until the client has its response.
     pub(crate) fn adopt(&mut self, identity: &str, parameters: JoinParameters) -> usize {
         let seat = self.begin_adopt(identity, parameters);
         self.run();
@@ -254,7 +254,7 @@ impl World {
         seat
     }
 
-    /// v1 by name.
+    /// Joins `identity` with default claims and a single peer connection.
     pub(crate) fn enter(&mut self, identity: &str) -> usize {
         self.join(claims(identity), parameters(true))
     }
@@ -292,7 +292,7 @@ impl World {
         self.input(seat, Input::Resume(Box::new(resuming)));
     }
 
-    /// A change by somebody who is not a session.
+    /// Applies a command that no session proposed, as the server API does.
     pub(crate) fn command(&mut self, command: Command) {
         self.requests += 1;
         let request = RequestId(self.requests);
@@ -300,7 +300,7 @@ impl World {
         self.run();
     }
 
-    /// Time passes; sessions are woken when they asked for it.
+    /// Advances the clock and fires the sessions' timeouts.
     pub(crate) fn advance(&mut self, by: Duration) {
         let end = self.now + by;
         loop {
@@ -324,7 +324,7 @@ impl World {
         self.now = end;
     }
 
-    /// Carries out outputs until there are none.
+    /// Processes outputs until all sessions are idle.
     pub(crate) fn run(&mut self) {
         loop {
             let mut idle = true;
@@ -379,7 +379,8 @@ impl World {
         }
     }
 
-    /// Applies what was proposed as one log entry: its events come with the state after all of it.
+    /// Applies the queued proposals as one log entry. Every event carries the state after the whole
+    /// entry.
     fn commit(&mut self) {
         let at = self.wall();
         let mut applied = Vec::new();
@@ -433,7 +434,7 @@ impl World {
         }
     }
 
-    /// Publishes a track all the way until others know it.
+    /// Publishes a track and runs until it is announced to the other participants.
     pub(crate) fn publish(&mut self, seat: usize, request: proto::AddTrackRequest) -> TrackSid {
         let video = request.r#type == proto::TrackType::Video as i32;
         let codecs = described(&request.cid, video);
@@ -453,7 +454,7 @@ impl World {
     }
 }
 
-/// What an engine says of a simulcast video track or of an audio track.
+/// Returns the codecs that the media engine reports for a simulcast video track or an audio track.
 pub(crate) fn described(cid: &str, video: bool) -> Vec<TrackCodec> {
     let layer = |quality, rid: &str, ssrc| Layer {
         quality,

@@ -1,4 +1,4 @@
-//! Sessions as state in, outputs out, around a real state machine.
+//! Session tests against a real state machine, and their shared helpers.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ mod rejoin;
 mod resume;
 mod subscribe;
 
-/// The leave that a seat was told, if any.
+/// Returns the leave request that a client received, if any.
 fn leave(world: &World, seat: usize) -> Option<&proto::LeaveRequest> {
     world.seats[seat]
         .replies

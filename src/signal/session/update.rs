@@ -1,10 +1,9 @@
-//! What the client is told of others: participants, the room, speakers, permissions, its own token.
+//! Sends the client updates on participants, the room, speakers, permissions and its token.
 //!
-//! Updates go out at once, except in large rooms, where the comings and goings of people who
-//! publish nothing are collected for a while. A participant that publishes is always told before
-//! its tracks. An update carries all texts and tracks of a participant, so a flood of small changes
-//! would become a large one for everybody in the room. Beyond a rate per participant, updates are
-//! merged: the client gets the newest state a little later.
+//! Updates are sent immediately, except that large rooms batch those of non-publishers. A
+//! publisher's update always precedes its media. Each update carries the participant's full state,
+//! so many small changes would flood the room. Updates above a per-participant rate are therefore
+//! coalesced and delayed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,32 +22,32 @@ use super::subscribe::send_subscription_permission;
 use crate::convert;
 use crate::token;
 
-/// Updates of one participant that a client is sent without a delay, as a multiple of
+/// Burst allowance for one participant's updates, as time at
 /// [`update_bytes_per_second`](crate::config::SessionLimits::update_bytes_per_second).
 const UPDATES_BURST: Duration = Duration::from_secs(8);
 
-/// What the client knows, and what waits to be told.
+/// The state last sent to the client, and the updates queued for it.
 #[derive(Debug)]
 pub(super) struct Told {
-    /// Version told, per session of a participant that the client thinks present.
+    /// The last version sent for each participant that the client considers present.
     known: BTreeMap<ParticipantSid, Known>,
-    /// Updates that wait, the newest of each participant.
+    /// The newest queued update of each participant.
     waiting: BTreeMap<ParticipantSid, Waiting>,
-    /// When the first of them may be due.
+    /// Earliest due time of the queued updates.
     flush_at: Option<Instant>,
-    /// When the batch that is being collected is due.
+    /// Due time of the current batch.
     batch_at: Option<Instant>,
     /// When a `room_update` with new counts is due.
     room_at: Option<Instant>,
     room_told: Instant,
-    /// Level told last, in eighths, of those who speak.
+    /// The audio level last sent for each active speaker, in eighths.
     speaking: BTreeMap<ParticipantSid, u8>,
 }
 
 #[derive(Debug)]
 struct Known {
     identity: Identity,
-    /// 0: its coming has not been told yet.
+    /// The version last sent, or 0 if the participant's join is still queued.
     version: u32,
     updates: RateLimiter,
 }
@@ -66,15 +65,15 @@ impl Known {
 #[derive(Debug)]
 struct Waiting {
     participant: Arc<Participant>,
-    /// Why, if it left.
+    /// The leave reason, if the participant left.
     left: Option<LeaveReason>,
     due: Instant,
-    /// The participant changes too fast. Its new tracks are subscribed to when the update is sent.
+    /// Whether rate limiting delayed the update. Subscriptions to its new tracks wait until it is
+    /// sent.
     is_postponed: bool,
 }
 
 impl Told {
-    /// Nothing is known before the join response.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             known: BTreeMap::new(),
@@ -105,7 +104,7 @@ impl Told {
             .insert(waiting.participant.sid.clone(), waiting);
     }
 
-    /// Takes out what is due.
+    /// Removes and returns the updates that are due.
     fn take_due(&mut self, now: Instant) -> Vec<Waiting> {
         if self.flush_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
@@ -137,7 +136,7 @@ impl Live {
         !participant.permission.hidden || participant.sid == self.me.sid
     }
 
-    /// Everybody else, for a response that carries them; they count as told.
+    /// Returns the other visible participants and marks them as sent.
     pub(super) fn others(&mut self) -> Vec<proto::ParticipantInfo> {
         let room = Arc::clone(&self.room);
         let mut others = Vec::new();
@@ -193,14 +192,14 @@ impl Live {
         self.count_changed(core, now);
         self.told.speaking.remove(&participant.sid);
         if !core.connected {
-            // A resume tells what is missing by then.
+            // The next resume reports the leave.
             return;
         }
-        // These clients see one identity whose sid changes.
+        // From protocol 12, clients see a replaced participant as one identity with a new sid.
         let replaced = reason == LeaveReason::DuplicateIdentity
             && core.protocol > 11
             && self.room.participants.contains_key(&participant.identity);
-        // Version 0: its coming has not been told yet.
+        // Version 0 means that the participant's join was never sent.
         let known = self.told.known.remove(&participant.sid);
         if replaced || known.is_none_or(|known| known.version == 0) {
             self.told.waiting.remove(&participant.sid);
@@ -214,7 +213,8 @@ impl Live {
         }
     }
 
-    /// Tells at once, unless it is known or the participant changes too fast.
+    /// Sends a participant update unless the client already has it. Queues it if it is rate
+    /// limited.
     pub(super) fn tell(&mut self, core: &mut Core, participant: &Arc<Participant>) {
         if !core.connected || self.told.knows(participant) {
             return;
@@ -238,13 +238,14 @@ impl Live {
             let info = self.info(core, participant);
             send_updates(core, vec![info]);
         } else if self.told.known.remove(&participant.sid).is_some() {
-            // It has become hidden.
+            // The participant became hidden, so report it as disconnected.
             let departed = convert::departed_info(participant, LeaveReason::Unknown);
             send_updates(core, vec![departed]);
         }
     }
 
-    /// Before media of a participant arrive.
+    /// Sends a participant's current state regardless of the rate limit, so that it precedes the
+    /// participant's media.
     pub(super) fn ensure_told(&mut self, core: &mut Core, participant: &Arc<Participant>) {
         if core.connected && self.is_visible(participant) && !self.told.knows(participant) {
             self.told.waiting.remove(&participant.sid);
@@ -253,7 +254,7 @@ impl Live {
         }
     }
 
-    /// Before data of a participant arrive: the client must know the participant, an old state is
+    /// Ensures that the client knows a participant before its data arrives. A stale version is
     /// enough.
     pub(super) fn introduce(&mut self, core: &mut Core, participant: &Arc<Participant>) {
         let known = self.told.known.get(&participant.sid);
@@ -262,7 +263,7 @@ impl Live {
         }
     }
 
-    /// The participant's state for an update that is sent now.
+    /// Builds a participant's update, marks it as sent and charges the rate limiter.
     fn info(&mut self, core: &Core, participant: &Participant) -> proto::ParticipantInfo {
         let info = convert::participant_info(participant);
         let rate = core.config.limits.update_bytes_per_second;
@@ -294,7 +295,8 @@ impl Live {
             is_postponed: false,
         });
         if left.is_none() {
-            // Only so that a departure is told as well; the version counts when it is sent.
+            // Track the participant so that its leave is handled. The version is set when the
+            // update is sent.
             self.told
                 .known
                 .entry(participant.sid.clone())
@@ -302,7 +304,7 @@ impl Live {
         }
     }
 
-    /// Sends what is due.
+    /// Sends the participant and room updates that are due.
     pub(super) fn flush_updates(&mut self, core: &mut Core, now: Instant) {
         let (left, present): (Vec<_>, Vec<_>) = self
             .told
@@ -320,7 +322,7 @@ impl Live {
         let room = Arc::clone(&self.room);
         let mut subscribe = Vec::new();
         for waiting in present {
-            // It may have changed further without being news.
+            // Use the newest record, because not every change queues an update.
             let newest = room.participants.get(&waiting.participant.identity);
             let newest = newest.filter(|newest| newest.sid == waiting.participant.sid);
             let participant = newest.unwrap_or(&waiting.participant);
@@ -340,8 +342,8 @@ impl Live {
         }
     }
 
-    /// Everybody, the client itself included, and those it still thinks present although they left.
-    /// What a resume and a gap in the events need.
+    /// Sends all participants, including the client's own, and any leaves that the client missed.
+    /// Used after a resume or lost events.
     pub(super) fn tell_everything(&mut self, core: &mut Core) {
         self.told.waiting.clear();
         (self.told.flush_at, self.told.batch_at) = (None, None);
@@ -369,13 +371,13 @@ impl Live {
         }));
     }
 
-    /// The number of participants or publishers changed.
+    /// Schedules a room update after the number of participants or publishers changed.
     fn count_changed(&mut self, core: &Core, now: Instant) {
         let earliest = self.told.room_told + core.config.room_update_interval;
         self.told.room_at.get_or_insert(earliest.max(now));
     }
 
-    /// A track came or went: perhaps there is one publisher more or less.
+    /// Schedules a room update if a track change may have changed the number of publishers.
     pub(super) fn notice_publishers(&mut self, core: &Core, now: Instant, tracks: usize) {
         if tracks <= 1 {
             self.count_changed(core, now);
@@ -395,7 +397,7 @@ impl Live {
         }
     }
 
-    /// Levels by track into levels by participant, those that the client may see, when they changed.
+    /// Aggregates track audio levels per visible participant and sends the changes.
     pub(super) fn handle_speakers(&mut self, core: &mut Core, levels: &[(TrackSid, f32)]) {
         let mut heard: BTreeMap<ParticipantSid, u8> = BTreeMap::new();
         for (track, level) in levels {
@@ -425,13 +427,13 @@ impl Live {
         send_speakers(core, changed);
     }
 
-    /// Pretends that the client itself speaks.
+    /// Reports the client as a speaker to itself, for `SimulateScenario`.
     pub(super) fn send_own_speech(&mut self, core: &mut Core, level: f32) {
         let speakers = vec![speaker(&self.me.sid, eighths(level))];
         send_speakers(core, speakers);
     }
 
-    /// The client's own record changed: its token may have to say so.
+    /// Refreshes the client's token if its claims no longer match the participant's record.
     pub(super) fn handle_own_update(&mut self, core: &mut Core, now: Instant) {
         let me = &self.me;
         let claims = &mut core.claims;
@@ -449,7 +451,7 @@ impl Live {
         self.refresh_token(core, now);
     }
 
-    /// A new token, so that a client that reconnects after hours still has a valid one.
+    /// Sends a new token, so that the client can still reconnect after its original token expires.
     pub(super) fn refresh_token(&mut self, core: &mut Core, now: Instant) {
         self.refresh_at = now + core.config.refresh_interval;
         let Some((key, secret)) = core.config.keys.first() else {
@@ -463,12 +465,13 @@ impl Live {
         claims.rejoins = Some(self.me.presence.rejoins);
         match token::create(claims, key, secret) {
             Ok(token) => core.reply(Message::RefreshToken(token)),
-            Err(error) => tracing::error!(%error, "no token for a client"),
+            Err(error) => tracing::error!(%error, "cannot refresh the client's token"),
         }
     }
 }
 
-/// Whether two records of a participant differ in their state only.
+/// Returns whether two records have the same name, metadata, attributes, permission and data
+/// tracks.
 fn looks_alike(one: &Participant, other: &Participant) -> bool {
     one.name == other.name
         && one.metadata == other.metadata
@@ -507,7 +510,7 @@ fn send_updates(core: &mut Core, infos: Vec<proto::ParticipantInfo>) {
     }
 }
 
-/// A level in eighths; whoever is heard at all has at least one.
+/// Quantizes an audio level to eighths. Any positive level gives at least 1.
 fn eighths(level: f32) -> u8 {
     if level.is_nan() || level <= 0.0 {
         return 0;

@@ -54,14 +54,20 @@ impl Invariant for One {
                         }
                         // The simulated workload never deletes rooms.
                         if matches!(command, Command::DeleteRoom { .. }) {
-                            return Err(format!("{room} was closed with participant {}", participant.sid));
+                            return Err(format!(
+                                "{room} was closed with participant {}",
+                                participant.sid
+                            ));
                         }
                     }
                     RoomEvent::Closed(_) => {
                         if let Some((_, people)) = self.open.remove(room)
                             && !people.is_empty()
                         {
-                            return Err(format!("{room} was closed with {} participants", people.len()));
+                            return Err(format!(
+                                "{room} was closed with {} participants",
+                                people.len()
+                            ));
                         }
                     }
                     _ => {}

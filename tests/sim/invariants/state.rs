@@ -44,7 +44,10 @@ impl Invariant for Equal {
             let applied = node.replica.applied();
             let (first, seen) = *hashes.entry(applied).or_insert((node.id, hash));
             if seen != hash {
-                return Err(format!("nodes {first} and {} have different final states", node.id));
+                return Err(format!(
+                    "nodes {first} and {} have different final states",
+                    node.id
+                ));
             }
         }
         Ok(())

@@ -1,15 +1,15 @@
-//! A participant whose session was another node's: this node becomes its home and goes on with it.
+//! Takes over a session from another node and makes this node the participant's home.
 //!
 //! ```text
 //! client's resume ─ Rehome to here ─ the log ─ ParticipantMoved ─ Claim ─ other nodes
 //!                                                                   │
-//!         reconnect, everybody, room ◄─ live ◄─ Claimed ◄───────────┘
+//!         reconnect, full room state ◄─ live ◄─ Claimed ◄───────────┘
 //!         sync_state or offer ─► peers, tracks, subscriptions ─► media
 //! ```
 //!
-//! The log decides who the home is; whoever asks with an epoch that is no longer the present one asks
-//! again with the newer. The client keeps its peer connections meanwhile, so the engine's are made
-//! only once the client has said what it has. Nobody else in the room sees any of it.
+//! The log decides which node is the home. A proposal with a stale epoch is retried with the
+//! current epoch. The client keeps its peer connections, so the engine's peers are created only
+//! after the client reports its state. Other participants do not see the takeover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -38,12 +38,12 @@ use crate::session::subscribe::Wish;
 use crate::session::{Claimed, CommitError, Input, Output, Phase, Resuming, Session, join, leave};
 use crate::token::Claims;
 
-/// What a session that is taken over starts from.
+/// Arguments for taking over a session.
 #[derive(Clone, Debug)]
 pub struct Adopting {
     /// The node's configuration.
     pub config: Arc<SessionConfig>,
-    /// The client's verified request. [`may_adopt`] has been asked.
+    /// The client's verified request. The caller has checked [`may_adopt`].
     pub resuming: Resuming,
     /// The participant as last seen in the log.
     pub participant: Arc<Participant>,
@@ -53,16 +53,16 @@ pub struct Adopting {
     pub wall: UnixMillis,
 }
 
-/// What a session holds besides the replicated record, for the node that goes on with it.
+/// The unreplicated session state that a new home needs after a takeover.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 #[cbor(map)]
 pub struct SessionSnapshot {
-    /// How the client wants to receive tracks.
+    /// The client's requested settings per subscribed track.
     #[n(0)]
     wishes: BTreeMap<TrackSid, Wish>,
 }
 
-/// Whether a client with this token may have this participant's session.
+/// Returns whether a client with this token may resume this participant's session on a new home.
 #[must_use]
 pub fn may_adopt(
     claims: &Claims,
@@ -83,30 +83,30 @@ pub fn may_adopt(
             .is_none_or(|sid| *sid == participant.sid)
 }
 
-/// A takeover on its way.
+/// A takeover in progress.
 #[derive(Debug)]
 pub(in crate::session) struct Adoption {
     resuming: Resuming,
-    /// Epoch that the proposal under way names.
+    /// The epoch named in the latest `Rehome` proposal.
     asked: Epoch,
-    /// Newest room that an event showed.
+    /// The newest room state received with an event.
     newest: Option<Arc<Room>>,
-    /// The claim is under way.
+    /// Whether [`Output::Claim`] has been emitted.
     claiming: bool,
-    /// Data for the participant meanwhile. The oldest go first.
+    /// Data messages received during the takeover. A full queue drops the oldest.
     data: VecDeque<Arc<DataOut>>,
     data_bytes: usize,
-    /// When the client will have given up.
+    /// Deadline for the takeover.
     until: Instant,
 }
 
 /// Lowest id of a negotiated data channel. Channels opened in-band have ids below 10.
 const FIXED_CHANNEL_MIN: u16 = 100;
-/// Channels looked at in one `sync_state`.
+/// Maximum number of data channels read from one `sync_state`.
 const CHANNELS_MAX: usize = 16;
 
 impl Session {
-    /// Starts to take a session over: the proposal comes out of [`Self::poll`].
+    /// Starts a takeover. [`Self::poll`] returns the proposal.
     #[must_use]
     pub fn adopt(now: Instant, adopting: Adopting) -> Self {
         let Adopting {
@@ -145,7 +145,8 @@ impl Session {
         }
     }
 
-    /// What the next home needs besides the record; `None` if there is nothing to go on with.
+    /// Returns the unreplicated state for a new home, or `None` if the participant is not in the
+    /// room.
     #[must_use]
     pub fn snapshot(&self) -> Option<SessionSnapshot> {
         let Phase::Live(live) = &self.phase else {
@@ -156,7 +157,7 @@ impl Session {
         })
     }
 
-    /// Whether [`Self::snapshot`] has changed in what nobody else knows, since this was asked last.
+    /// Returns whether [`Self::snapshot`] changed since the last call.
     pub fn take_snapshot_changed(&mut self) -> bool {
         match &mut self.phase {
             Phase::Live(live) => live.subscribed.take_changed(),
@@ -184,7 +185,7 @@ impl Session {
 }
 
 impl Adoption {
-    /// The client has come once more, before it was answered.
+    /// Replaces the resume request when the client retries before it gets a response.
     pub(in crate::session) fn replace(&mut self, resuming: Resuming) {
         self.resuming = resuming;
     }
@@ -223,20 +224,21 @@ impl Adoption {
         result: Result<Reply, CommitError>,
     ) -> Flow {
         match result {
-            // The event says it, in its place among the others.
+            // Wait for the `ParticipantMoved` event, which is ordered with the other room events.
             Ok(_) => Flow::Stay,
             Err(CommitError::Rejected(Rejection::StaleEpoch)) => {
-                // Asked again once the event shows the newer epoch, if it has not come yet.
+                // If the newer epoch is not known yet, its event triggers the retry.
                 self.ask_newest(core);
                 Flow::Stay
             }
-            // This node was taken for lost and takes nobody before it is back: another one can.
+            // This node was declared lost and cannot accept participants. The client tries another
+            // node.
             Err(CommitError::Rejected(Rejection::NodeNotFound)) => {
                 core.close_signal();
                 Flow::End(LeaveReason::Unknown)
             }
             Err(error) => {
-                tracing::info!(room = %core.room, participant = %core.sid, %error, "not taken over");
+                tracing::info!(room = %core.room, participant = %core.sid, %error, "takeover failed");
                 leave::send_leave(
                     core,
                     LeaveReason::StateMismatch as i32,
@@ -247,8 +249,8 @@ impl Adoption {
         }
     }
 
-    /// Asks with the newest epoch, unless the log has made this node the home meanwhile: one more epoch
-    /// would put the tracks' relays behind it.
+    /// Retries with the newest epoch, unless this node is already the home. Another epoch increment
+    /// would make the tracks' relays stale.
     fn ask_newest(&mut self, core: &mut Core) {
         let present = self.present(core);
         let elsewhere = present.filter(|me| me.home != core.config.node);
@@ -286,7 +288,7 @@ impl Adoption {
         } = change
             && participant.sid == core.sid
         {
-            // The room can be ahead of its event.
+            // The room state can be newer than the event.
             let is_last = self
                 .present(core)
                 .is_some_and(|me| me.epoch == participant.epoch);
@@ -311,7 +313,8 @@ impl Adoption {
         }
     }
 
-    /// Goes on, or (`Err`) is done: in the room.
+    /// Handles an input during the takeover. Returns the live session as `Err` once the takeover
+    /// completes.
     pub(in crate::session) fn handle(
         &mut self,
         core: &mut Core,
@@ -372,18 +375,18 @@ impl Live {
         let snapshot = claimed.snapshot.unwrap_or_default();
         self.published = Published::of(&self.me);
         self.subscribed.set_wishes(snapshot.wishes);
-        // What was on its way to the client may have been lost with the former home: only the client
-        // can say what it has, and does in `sync_state`.
+        // Restore only the client's send sequence. Messages to the client may have been lost with
+        // the previous home, so its receive state comes from `sync_state`.
         let own = |number: u32| number.saturating_sub(rejoin::sequence_offset(&self.me));
         let acknowledged = own(claimed.acknowledged);
-        // The JavaScript SDK takes 0 for no answer, and sends nothing again.
+        // The JavaScript SDK treats 0 as unset and retransmits nothing.
         let first = acknowledged.min(claimed.last_sequence).min(1);
         self.channels
             .go_on(own(claimed.last_sequence).max(first), acknowledged);
         (self.held, self.held_bytes) = (data, bytes);
     }
 
-    /// Keeps a message until the client has said what it has received.
+    /// Buffers a data message until the client has reported its receive state.
     pub(in crate::session) fn hold(&mut self, core: &mut Core, message: Arc<DataOut>) {
         self.held_bytes += message.payload.len();
         self.held.push_back(message);
@@ -395,8 +398,8 @@ impl Live {
         }
     }
 
-    /// The engine's side of a session that was taken over, once the client has said what it has.
-    /// Nothing is left to do for any other session.
+    /// Creates the peers, tracks and subscriptions in the media engine after a takeover. Does
+    /// nothing if the peers exist.
     pub(in crate::session) fn create_peers(
         &mut self,
         core: &mut Core,
@@ -407,7 +410,8 @@ impl Live {
         }
         core.peers_pending = false;
         let restore = restore(state, core.single, self.channels.acknowledged());
-        // The client's first node may have been of another version: the channels that it has tell.
+        // The previous home may run another version, so infer the mode from the client's channel
+        // ids.
         let negotiated_channels = match restore.channels.first() {
             Some((.., id)) => core.single && *id >= FIXED_CHANNEL_MIN,
             None => join::negotiates_channels(core),
@@ -426,15 +430,15 @@ impl Live {
         }
         self.held_bytes = 0;
         let mut held: Vec<_> = std::mem::take(&mut self.held).into();
-        // What other nodes send again may have come behind what is new, and only what is above the
-        // last number of its sender is passed on.
+        // Replayed messages may have arrived after newer ones. Unsorted, they would be dropped as
+        // duplicates.
         held.sort_by_key(|message| message.sequence);
         for message in held {
             self.handle_data_of_others(core, &message);
         }
     }
 
-    /// The client has told late which data channels it has.
+    /// Restores the data channels from a `sync_state` that arrived after the peers were created.
     pub(in crate::session) fn restore_channels(&self, core: &mut Core, state: &proto::SyncState) {
         let channels = channels(state);
         if !channels.is_empty() {
@@ -458,8 +462,8 @@ fn restore(state: Option<&proto::SyncState>, single: bool, sequence: u32) -> Res
     let descriptions = offer
         .zip(answer)
         .filter(|(offer, answer)| !offer.is_empty() && !answer.is_empty())
-        // LiveKit's Go SDK gives its only connection's offer as the answer, and the other way round. Only
-        // the engine's descriptions say ice-lite.
+        // With a single peer connection, LiveKit's Go SDK swaps offer and answer. Only the server's
+        // SDP contains `a=ice-lite`.
         .map(|(offer, answer)| {
             if single && offer.contains("a=ice-lite") {
                 (answer, offer)

@@ -1,7 +1,7 @@
-//! A new join that takes over the sid of a session whose node is gone.
+//! Lets a new join reuse the sid of a session whose node was lost.
 //!
-//! SDKs on the Rust core try one resume, and then join anew. The other participants should not notice.
-//! So the new session keeps the sid, and a track that is published again keeps its sid too.
+//! SDKs on the Rust core try one resume and then do a full reconnect. To hide this from other
+//! participants, the new session and its republished tracks keep their sids.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use flotilla_model::track::Track;
 
 use crate::token::Claims;
 
-/// How long the former session's tracks wait for the client to publish them again.
+/// Time for a rejoined client to republish the previous session's tracks.
 pub(in crate::session) const REPUBLISH_WITHIN: Duration = Duration::from_secs(10);
 
 /// Whether a join with this token may take over a participant's sid. The caller checks that the
@@ -20,7 +20,8 @@ pub(in crate::session) const REPUBLISH_WITHIN: Duration = Duration::from_secs(10
 #[must_use]
 pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
     participant.presence.rejoins < REJOINS_MAX
-        // A new client does not know of the former one's restriction, and would never lift it.
+        // A new client is unaware of the previous client's subscription restriction and would never
+        // lift it.
         && participant.subscription_permission.all_participants
         && !participant.is_forwarded()
         && claims.attributes.get(JOB_ATTRIBUTE) == participant.attributes.get(JOB_ATTRIBUTE)
@@ -35,13 +36,13 @@ pub(in crate::session) fn is_replaced(claims: &Claims, participant: &Participant
         || claims.rejoins.is_some_and(|own| own < rejoins)
 }
 
-/// What is added to the numbers of a participant's reliable messages. Each new client counts from 1,
-/// and readers drop numbers that they have passed for a sid.
+/// Returns the offset added to a participant's reliable sequence numbers. Each rejoined client
+/// restarts at 1, and receivers would drop those numbers as duplicates.
 pub(in crate::session) fn sequence_offset(participant: &Participant) -> u32 {
     u32::from(participant.presence.rejoins.min(REJOINS_MAX)) << 26
 }
 
-/// Whether subscribers of `former` can take the packets of `new` without a new negotiation.
+/// Returns whether subscribers of `former` can receive `new` without renegotiation.
 pub(in crate::session) fn continues(former: &Track, new: &Track) -> bool {
     let mut codecs = former.codecs.iter().zip(&new.codecs);
     (former.kind, former.source, &former.name, former.encryption)

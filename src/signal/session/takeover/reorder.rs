@@ -1,12 +1,13 @@
-//! Numbered messages that overtake older ones of their sender, while a session that has been taken over settles.
+//! Reorders reliable data messages for a short time after a takeover.
 //!
 //! ```text
-//! sender's node ── what is new ────────────────────┐
-//! other nodes ──── what was lost with the home ────┴─ session ─ client: in order, or not at all
+//! sender's node ── new messages ───────┐
+//! other nodes ──── replayed messages ──┴─ session ─ client, in order
 //! ```
-//! Each node sends again what it has, in order, but each on its own way. A client drops what is older than the last
-//! message it has, so newer ones wait here until all nodes have answered. They cannot wait for ever, because a missing
-//! message may have been meant for others.
+//!
+//! Each node replays in order, but the nodes are not synchronized. A client drops messages older
+//! than its latest, so newer messages are buffered until all nodes have responded. The wait is
+//! bounded, because a missing message may have been addressed to other participants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +21,11 @@ use crate::session::live::Live;
 
 /// Minimum reordering time after a takeover. A lost node's last messages arrive without a replay request.
 const SETTLES: Duration = Duration::from_millis(700);
-/// The same at most, while a node has not answered. Rises: more is saved where nodes are slow, and what follows a
-/// message for others comes later.
+/// Maximum reordering time while a replay is pending. A higher value tolerates slower nodes, but
+/// further delays messages behind a permanent gap.
 const SETTLES_MAX: Duration = Duration::from_secs(5);
 
-/// Messages of a session that settles.
+/// Out-of-order data messages buffered after a takeover.
 #[derive(Debug)]
 pub(in crate::session) struct Early {
     since: Instant,
@@ -33,7 +34,7 @@ pub(in crate::session) struct Early {
 }
 
 impl Early {
-    /// The session goes on here from now on.
+    /// Creates the buffer for a takeover that completed at `now`.
     pub(in crate::session) fn new(now: Instant) -> Self {
         Self {
             since: now,
@@ -66,7 +67,8 @@ impl Early {
 }
 
 impl Live {
-    /// Lets a message wait if older ones of its sender may still come; whether it waits.
+    /// Buffers a message if older messages of its sender may still arrive. Returns whether it was
+    /// buffered.
     pub(in crate::session) fn waits_for_older(
         &mut self,
         core: &mut Core,
@@ -86,7 +88,7 @@ impl Live {
         true
     }
 
-    /// Passes on what has waited for the last message of this sender.
+    /// Delivers the sender's buffered messages that are now in sequence.
     pub(in crate::session) fn release_next(&mut self, core: &mut Core, from: &ParticipantSid) {
         while let Some(early) = &mut self.early {
             let next = self.channels.last_received(from).saturating_add(1);
@@ -97,7 +99,7 @@ impl Live {
         }
     }
 
-    /// What is missing does not come any more.
+    /// Stops reordering and delivers all buffered messages despite any gaps.
     pub(in crate::session) fn settle(&mut self, core: &mut Core) {
         let waiting = self.early.take().map(|early| early.waiting);
         for message in waiting.into_iter().flatten().map(|(_, message)| message) {

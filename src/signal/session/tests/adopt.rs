@@ -1,4 +1,4 @@
-//! Sessions that another node takes over.
+//! Tests of session takeover by another node.
 
 use super::*;
 use crate::data::DataOut;
@@ -13,7 +13,7 @@ fn home(world: &World, identity: &str) -> NodeId {
     world.room().participants[&Identity::from(identity)].home
 }
 
-/// What a client says of itself when it comes back.
+/// Builds the `SyncState` of a resuming client.
 fn sync_state(tracks: &[&TrackSid]) -> proto::SyncState {
     let description = |kind: &str| proto::SessionDescription {
         r#type: kind.into(),
@@ -49,7 +49,7 @@ fn sync_state(tracks: &[&TrackSid]) -> proto::SyncState {
 }
 
 #[test]
-fn goes_on_from_the_record_and_nobody_else_notices() {
+fn takeover_restores_the_session_without_notifying_other_clients() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -77,14 +77,14 @@ fn goes_on_from_the_record_and_nobody_else_notices() {
     assert!(matches!(&replies[0], Message::Reconnect(reconnect)
         if reconnect.server_info.is_some() && reconnect.last_message_seq == 7));
     let Message::Update(update) = &replies[1] else {
-        panic!("everybody comes next, not {:?}", replies[1]);
+        panic!("expected a participant update, got {:?}", replies[1]);
     };
     let mut names: Vec<_> = update.participants.iter().map(|p| &p.identity).collect();
     names.sort_unstable();
     assert_eq!(names, ["alice", "bob"]);
     assert!(
         world.seats[next].take_media().is_empty(),
-        "the client has not said what it has"
+        "no peers before sync_state"
     );
 
     let state = sync_state(&[&camera, &microphone]);
@@ -138,14 +138,14 @@ fn goes_on_from_the_record_and_nobody_else_notices() {
         world.seats[next].take_media()[..],
         [media::Command::Offer { id: 3, .. }]
     ));
-    assert!(world.seats[bob].take().is_empty(), "bob is told nothing");
+    assert!(world.seats[bob].take().is_empty(), "bob gets no update");
     world.advance(Duration::from_secs(60));
     assert_eq!(world.room().participants.len(), 2);
     assert!(world.seats[next].closed.is_empty());
 }
 
 #[test]
-fn v0_offers_once_everything_is_subscribed() {
+fn dual_connection_takeover_restarts_ice_after_subscribing() {
     let mut world = World::new();
     let alice = world.join(claims("alice"), parameters(false));
     let bob = world.enter("bob");
@@ -165,7 +165,7 @@ fn v0_offers_once_everything_is_subscribed() {
 }
 
 #[test]
-fn a_client_that_says_nothing_of_itself_gets_new_peers() {
+fn takeover_without_sync_state_creates_new_peers() {
     let mut world = World::new();
     world.enter("alice");
     let next = world.adopt("alice", parameters(true));
@@ -183,7 +183,7 @@ fn a_client_that_says_nothing_of_itself_gets_new_peers() {
 }
 
 #[test]
-fn channels_that_are_told_after_the_peers_go_on_once() {
+fn late_sync_state_restores_data_channels_once() {
     let mut world = World::new();
     world.enter("alice");
     let next = world.adopt("alice", parameters(true));
@@ -201,14 +201,14 @@ fn channels_that_are_told_after_the_peers_go_on_once() {
 }
 
 #[test]
-fn a_client_may_say_what_it_has_after_its_offer() {
+fn sync_state_after_the_offer_still_restores_the_peers() {
     let mut world = World::new();
     world.enter("alice");
     let next = world.adopt("alice", parameters(true));
     world.ask(next, Asked::Offer(offer(3)));
     let mut state = sync_state(&[]);
-    // As LiveKit's Go SDK names them.
-    let ours = state.offer.as_mut().expect("there");
+    // LiveKit's Go SDK swaps offer and answer.
+    let ours = state.offer.as_mut().expect("present");
     ours.sdp = "v=0\r\na=ice-lite\r\n".into();
     world.ask(next, Asked::SyncState(state));
     let media = world.seats[next].take_media();
@@ -223,12 +223,12 @@ fn a_client_may_say_what_it_has_after_its_offer() {
         panic!("unexpected: {media:?}");
     };
     assert_eq!(restore.channels.len(), 2);
-    let (offer, answer) = restore.descriptions.as_ref().expect("there");
+    let (offer, answer) = restore.descriptions.as_ref().expect("present");
     assert_eq!(offer, "v=0 answer");
     assert!(answer.contains("ice-lite"));
 }
 
-/// A message of somebody else, whose payload is its number.
+/// Builds a reliable message from another participant. Its payload is its sequence number.
 fn said(from: &ParticipantSid, sequence: u32) -> Input<'static> {
     Input::Data(Arc::new(DataOut {
         from: from.clone(),
@@ -241,7 +241,7 @@ fn said(from: &ParticipantSid, sequence: u32) -> Input<'static> {
     }))
 }
 
-/// A client says up to which number it has somebody's messages, and its channel opens.
+/// Reports `last_seq` for sender `from` in a `SyncState`, then opens the reliable channel.
 fn goes_on(world: &mut World, seat: usize, from: &ParticipantSid, last_seq: u32) {
     let state = proto::SyncState {
         datachannel_receive_states: vec![proto::DataChannelReceiveState {
@@ -255,7 +255,7 @@ fn goes_on(world: &mut World, seat: usize, from: &ParticipantSid, last_seq: u32)
     world.media(seat, media::Event::ChannelOpen { target, channel });
 }
 
-/// Payloads of the messages handed to a client since this was asked last.
+/// Returns the payloads delivered to a client since the last call.
 fn heard(world: &mut World, seat: usize) -> Vec<u8> {
     let commands = world.seats[seat].take_media().into_iter();
     let payloads = commands.filter_map(|command| match command {
@@ -265,7 +265,7 @@ fn heard(world: &mut World, seat: usize) -> Vec<u8> {
     payloads.collect()
 }
 
-/// A session has begun to take alice over. Returns the world, that session's seat, and bob's sid.
+/// Starts a takeover of alice. Returns the world, the new session's index and bob's sid.
 fn alice_moves_beside_bob() -> (World, usize, ParticipantSid) {
     let mut world = World::new();
     world.enter("alice");
@@ -277,10 +277,10 @@ fn alice_moves_beside_bob() -> (World, usize, ParticipantSid) {
 }
 
 #[test]
-fn data_waits_until_the_client_has_said_what_it_has() {
+fn data_is_buffered_until_sync_state_and_delivered_in_order() {
     let (mut world, next, from) = alice_moves_beside_bob();
     let message = |sequence: u32| said(&from, sequence);
-    // A new one comes before those that bob's node sends again.
+    // A new message arrives before the replay from bob's node.
     for sequence in [3, 1, 2, 3] {
         world.input(next, message(sequence));
     }
@@ -289,7 +289,7 @@ fn data_waits_until_the_client_has_said_what_it_has() {
     assert!(world.seats[next].take_media().is_empty());
     goes_on(&mut world, next, &from, 1);
     assert_eq!(heard(&mut world, next), [2, 3, 4]);
-    // What is new comes before what another node sends again on its own way.
+    // New messages overtake another node's replay.
     let sent = |world: &mut World| heard(world, next);
     for sequence in [7, 8, 5, 5] {
         world.input(next, message(sequence));
@@ -297,7 +297,7 @@ fn data_waits_until_the_client_has_said_what_it_has() {
     assert_eq!(sent(&mut world), [5]);
     world.input(next, message(6));
     assert_eq!(sent(&mut world), [6, 7, 8]);
-    // What was meant for others never comes, and is not waited for in vain.
+    // Messages addressed to other participants leave a gap, which times out.
     for sequence in [12, 11] {
         world.input(next, message(sequence));
     }
@@ -305,11 +305,11 @@ fn data_waits_until_the_client_has_said_what_it_has() {
     world.advance(Duration::from_secs(1));
     assert_eq!(sent(&mut world), [11, 12]);
     world.input(next, message(20));
-    assert_eq!(sent(&mut world), [20], "nothing is late any more");
+    assert_eq!(sent(&mut world), [20], "reordering has ended");
 }
 
 #[test]
-fn data_behind_a_gap_waits_while_nodes_have_not_answered() {
+fn out_of_order_data_is_buffered_while_replays_are_pending() {
     for answers in [true, false] {
         let (mut world, next, from) = alice_moves_beside_bob();
         world.input(next, Input::RepeatsPending(true));
@@ -330,7 +330,7 @@ fn data_behind_a_gap_waits_while_nodes_have_not_answered() {
 }
 
 #[test]
-fn what_somebody_said_who_has_left_is_not_said_again() {
+fn replayed_data_of_a_departed_sender_is_deduplicated() {
     let mut world = World::new();
     world.enter("alice");
     let next = world.begin_adopt("alice", parameters(true));
@@ -345,12 +345,12 @@ fn what_somebody_said_who_has_left_is_not_said_again() {
 }
 
 #[test]
-fn asks_again_with_the_epoch_that_holds() {
+fn takeover_with_a_stale_epoch_retries_with_the_current_one() {
     let mut world = World::new();
     world.enter("alice");
     let before = world.room().participants[&Identity::from("alice")].clone();
     let next = world.begin_adopt("alice", parameters(true));
-    // Its verdict on the former home comes first.
+    // A competing `Rehome` is applied first.
     world.command(Command::Rehome {
         moves: vec![Rehome {
             room: "room".into(),
@@ -360,7 +360,7 @@ fn asks_again_with_the_epoch_that_holds() {
             home: NodeId(1),
         }],
     });
-    let claimed = world.seats[next].claimed.expect("the second time");
+    let claimed = world.seats[next].claimed.expect("the retry succeeds");
     let present = &world.room().participants[&Identity::from("alice")];
     assert_eq!((present.home, present.epoch), (NodeId(2), claimed));
     let replaced = world.seats[next].replaced.expect("it saw the move");
@@ -368,7 +368,7 @@ fn asks_again_with_the_epoch_that_holds() {
 }
 
 #[test]
-fn a_claim_replaces_the_last_epoch_of_the_former_session() {
+fn claim_replaces_the_last_epoch_of_the_previous_session() {
     let mut world = World::new();
     let former = world.enter("alice");
     let served_at = world.seats[former].session.epoch();
@@ -390,7 +390,7 @@ fn assert_published_under(now: Epoch, sid: &TrackSid, media: &[media::Command]) 
 }
 
 #[test]
-fn tracks_follow_a_new_epoch_of_the_same_home() {
+fn tracks_are_republished_when_the_epoch_changes_on_the_same_home() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let camera = world.publish(alice, camera());
@@ -413,7 +413,7 @@ fn tracks_follow_a_new_epoch_of_the_same_home() {
 }
 
 #[test]
-fn tracks_follow_a_new_epoch_that_a_gap_of_the_events_hides() {
+fn tracks_are_republished_when_a_snapshot_shows_a_new_epoch() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let camera = world.publish(alice, camera());
@@ -431,13 +431,13 @@ fn tracks_follow_a_new_epoch_that_a_gap_of_the_events_hides() {
 }
 
 #[test]
-fn who_was_removed_meanwhile_is_told_so() {
+fn participant_removed_during_takeover_is_disconnected() {
     let mut world = World::new();
     world.enter("alice");
     world.enter("bob");
     let next = world.begin_adopt("alice", parameters(true));
     world.command(remove("alice"));
-    let told = leave(&world, next).expect("told of it");
+    let told = leave(&world, next).expect("a leave request");
     assert_eq!(told.action, Action::Disconnect as i32);
     assert_eq!(
         told.reason,
@@ -451,14 +451,14 @@ fn who_was_removed_meanwhile_is_told_so() {
 }
 
 #[test]
-fn without_quorum_the_participant_stays_for_the_next_try() {
+fn takeover_without_quorum_keeps_the_participant_for_a_retry() {
     let mut world = World::new();
     world.enter("alice");
     world.minority = true;
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
     world.advance(Duration::from_secs(3));
-    assert!(world.seats[next].closed.is_empty(), "it keeps asking");
+    assert!(world.seats[next].closed.is_empty(), "still retrying");
     world.input(next, Input::SignalClosed);
     assert!(matches!(
         world.seats[next].closed.last(),
@@ -472,7 +472,7 @@ fn without_quorum_the_participant_stays_for_the_next_try() {
 }
 
 #[test]
-fn how_tracks_are_wanted_moves_along() {
+fn track_settings_survive_a_takeover() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -510,12 +510,12 @@ fn how_tracks_are_wanted_moves_along() {
     assert_eq!(
         snapshot(&mut world.seats[next].session),
         Some(kept),
-        "and on to the next"
+        "available for the next takeover"
     );
 }
 
 #[test]
-fn clients_on_the_rust_core_are_asked_by_closing_alone() {
+fn drain_closes_signal_without_a_leave_for_rust_core_sdks() {
     let mut world = World::new();
     let mut python = parameters(true);
     python.client.sdk = proto::client_info::Sdk::Python as i32;
@@ -529,7 +529,7 @@ fn clients_on_the_rust_core_are_asked_by_closing_alone() {
 }
 
 #[test]
-fn a_client_that_has_just_resumed_is_asked_a_little_later() {
+fn drain_is_delayed_after_a_recent_resume() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.input(alice, Input::SignalClosed);
@@ -546,7 +546,7 @@ fn a_client_that_has_just_resumed_is_asked_a_little_later() {
 }
 
 #[test]
-fn a_drained_session_goes_on_until_another_node_has_it() {
+fn drained_session_runs_until_another_node_takes_over() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -564,10 +564,11 @@ fn a_drained_session_goes_on_until_another_node_has_it() {
         world.seats[alice].closed.last(),
         Some(Close::Session { .. })
     ));
-    assert!(world.seats[bob].take().is_empty(), "bob is told nothing");
+    assert!(world.seats[bob].take().is_empty(), "bob gets no update");
 }
 
-/// What the engine is told of a client that its node sent away.
+/// Returns the commands that suspended (true) or resumed (false) a client's media since the last
+/// call.
 fn quiet(world: &mut World, seat: usize) -> Vec<bool> {
     let commands = world.seats[seat].media.drain(..);
     let quiet = commands.filter_map(|command| match command {
@@ -578,7 +579,7 @@ fn quiet(world: &mut World, seat: usize) -> Vec<bool> {
 }
 
 #[test]
-fn who_is_sent_away_hears_nothing_from_here_until_it_is_back() {
+fn drain_with_an_expired_lease_suspends_media_until_resume() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -587,35 +588,35 @@ fn who_is_sent_away_hears_nothing_from_here_until_it_is_back() {
     world.input(alice, Input::Drain);
     let told = leave(&world, alice).expect("told to resume");
     assert_eq!(told.action, Action::Resume as i32);
-    // Its connection is left to it, and nobody says here when it has closed that.
+    // The client closes the connection itself, and the session is not notified.
     assert_eq!(world.seats[alice].closed, [Close::Farewell]);
     assert_eq!(quiet(&mut world, alice), [true]);
-    // It found nobody, and goes on here.
+    // The client reached no other node and resumes here.
     world.resume(alice, parameters(true));
     assert_eq!(quiet(&mut world, alice), [false]);
-    // It has no connection now, and may be elsewhere by the time it has one.
+    // Once disconnected, the client may resume on another node.
     world.input(alice, Input::SignalClosed);
     assert_eq!(quiet(&mut world, alice), [true]);
     world.adopt("alice", parameters(true));
     assert_eq!(home(&world, "alice"), NodeId(2));
-    assert!(world.seats[bob].take().is_empty(), "bob is told nothing");
+    assert!(world.seats[bob].take().is_empty(), "bob gets no update");
 }
 
 #[test]
-fn who_is_without_a_connection_hears_nothing_from_here_while_the_lease_is_over() {
+fn expired_lease_suspends_media_to_disconnected_clients() {
     const NOTHING: [bool; 0] = [];
     let mut world = World::new();
     let alice = world.enter("alice");
     world.input(alice, Input::LeaseLapsed);
-    assert_eq!(quiet(&mut world, alice), NOTHING, "it is still here");
+    assert_eq!(quiet(&mut world, alice), NOTHING, "still connected");
     world.input(alice, Input::SignalClosed);
     assert_eq!(quiet(&mut world, alice), [true]);
     world.resume(alice, parameters(true));
-    assert_eq!(quiet(&mut world, alice), [false], "it found nobody else");
+    assert_eq!(quiet(&mut world, alice), [false], "resumed on this node");
     world.input(alice, Input::SignalClosed);
     world.input(alice, Input::LeaseLapsed);
     assert_eq!(quiet(&mut world, alice), [true], "once");
-    // The log says that the participant's home is here: as any other, also when it is gone the next time.
+    // With a valid lease, media is sent even while the client is disconnected.
     world.input(alice, Input::LeaseHolds);
     assert_eq!(quiet(&mut world, alice), [false]);
     world.resume(alice, parameters(true));
@@ -624,7 +625,7 @@ fn who_is_without_a_connection_hears_nothing_from_here_while_the_lease_is_over()
 }
 
 #[test]
-fn only_its_own_client_may_have_a_session() {
+fn may_adopt_requires_matching_identity_sid_and_room() {
     let mut world = World::new();
     world.enter("alice");
     let participant = world.room().participants[&Identity::from("alice")].clone();
@@ -642,9 +643,9 @@ fn only_its_own_client_may_have_a_session() {
     assert!(!may("alice", None, "another room"));
 }
 
-/// A node wakes up: its log says that somebody has another home, and its session has not heard of it yet.
+/// After a process pause, a session may not yet know that its participant has a new home.
 #[test]
-fn who_is_at_home_elsewhere_changes_nothing_here_any_more() {
+fn origin_check_rejects_commands_from_the_previous_home() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let track = world.publish(alice, camera());
@@ -676,15 +677,15 @@ fn who_is_at_home_elsewhere_changes_nothing_here_any_more() {
         }],
     });
     assert!(comes_late(&unpublish, &world.state));
-    assert!(!comes_late(&leave, &world.state), "that names the session");
+    assert!(!comes_late(&leave, &world.state), "a leave names its sid");
     assert!(
         !comes_late(&unpublish, &State::default()),
-        "or who is not there"
+        "an absent participant passes the check"
     );
 }
 
 #[test]
-fn data_channels_stay_as_the_client_made_them() {
+fn takeover_keeps_negotiated_or_in_band_data_channels() {
     let of_18 = || {
         let mut parameters = parameters(true);
         parameters.client.protocol = 18;

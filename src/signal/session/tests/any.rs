@@ -1,5 +1,4 @@
-//! Whatever clients and engines say, in whatever order, sessions neither panic nor disagree with the
-//! room.
+//! Property test: for any sequence of inputs, sessions do not panic and converge to the room state.
 
 use super::*;
 use flotilla_model::id::ParticipantSid;
@@ -7,7 +6,7 @@ use flotilla_model::placement;
 use proptest::prelude::*;
 use prost::Message as _;
 
-/// One thing that happens to one of three seats.
+/// One random step in a room with three clients.
 #[derive(Clone, Debug)]
 enum Step {
     Ask(u8, Box<Asked>),
@@ -161,7 +160,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The track that a number stands for.
+/// Maps a random number to one of the room's tracks.
 fn track(world: &World, number: u8) -> TrackSid {
     let Some(room) = world.state.rooms.get(&RoomName::from("room")) else {
         return TrackSid::from("TR_none");
@@ -171,7 +170,7 @@ fn track(world: &World, number: u8) -> TrackSid {
     sid.cloned().unwrap_or_else(|| TrackSid::from("TR_none"))
 }
 
-/// Puts real sids where the strategy left places for them.
+/// Replaces the placeholders in a generated request with real track sids.
 fn filled(world: &World, mut asked: Asked) -> Asked {
     let fill = |sid: &mut String| {
         if let Some(number) = sid
@@ -281,7 +280,7 @@ fn take(world: &mut World, seats: &mut [usize; 3], step: Step) {
     }
 }
 
-/// What a session's orders to the engine add up to.
+/// Replays media engine commands and returns the resulting subscriptions.
 fn subscriptions(commands: &[media::Command]) -> std::collections::BTreeSet<TrackSid> {
     let mut subscribed = std::collections::BTreeSet::new();
     for command in commands {
@@ -295,7 +294,7 @@ fn subscriptions(commands: &[media::Command]) -> std::collections::BTreeSet<Trac
     subscribed
 }
 
-/// Who a session's client thinks is there.
+/// Replays responses and returns the client's view of participants and their tracks.
 fn present(replies: &[Message]) -> std::collections::BTreeMap<ParticipantSid, Vec<String>> {
     let mut present = std::collections::BTreeMap::new();
     for reply in replies {
@@ -309,7 +308,6 @@ fn present(replies: &[Message]) -> std::collections::BTreeMap<ParticipantSid, Ve
             if info.state == 3 {
                 present.remove(&sid);
             } else {
-                // One identity, one session.
                 let tracks = info.tracks.iter().map(|track| track.sid.clone()).collect();
                 present.insert(sid, tracks);
             }
@@ -322,7 +320,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_sequence_is_survived_and_ends_in_agreement(
+    fn sessions_converge_to_the_room_state_after_random_inputs(
         steps in proptest::collection::vec(step(), 1..80),
         outcome_first in any::<bool>(),
     ) {
@@ -348,12 +346,12 @@ proptest! {
             let over = matches!(seat.closed.last(), Some(Close::Session { .. }));
             let me = room.participants.get(seat.session.identity());
             let Some(me) = me.filter(|me| me.sid == *seat.session.sid()) else {
-                prop_assert!(over, "a session without place in the room is over");
+                prop_assert!(over, "session outlived its participant");
                 continue;
             };
             if over {
-                // Its place waits for the client, who may resume on any node.
-                prop_assert!(handed_over.contains(&number), "a session with a place goes on");
+                // The participant stays in the room, so that its client can resume on any node.
+                prop_assert!(handed_over.contains(&number), "session ended without a handover");
                 continue;
             }
             let wanted = room

@@ -1,4 +1,4 @@
-//! Data that participants keep for one another.
+//! Tests of storing and reading data blobs.
 
 use proto::data_blob_key::Key;
 use proto::request_response::Reason;
@@ -30,7 +30,7 @@ fn get(id: u32, identity: &str, key: proto::DataBlobKey) -> Asked {
     })
 }
 
-/// The reason in the only answer.
+/// Sends a request and returns the reason in its error response.
 fn refusal(world: &mut World, seat: usize, asked: Asked) -> Reason {
     world.seats[seat].take();
     world.ask(seat, asked);
@@ -49,7 +49,7 @@ fn enabled() -> World {
 }
 
 #[test]
-fn data_is_kept_for_the_others() {
+fn stored_blob_is_readable_by_other_participants() {
     let mut world = enabled();
     let (alice, bob) = (world.enter("alice"), world.enter("bob"));
     world.seats[alice].take();
@@ -61,7 +61,7 @@ fn data_is_kept_for_the_others() {
     };
     let replies = world.seats[alice].take();
     assert_eq!(replies, [Message::StoreDataBlobResponse(stored)]);
-    assert_eq!(world.seats[bob].take(), [], "others ask for it");
+    assert_eq!(world.seats[bob].take(), [], "blobs are not broadcast");
 
     world.ask(bob, get(8, "alice", key("a")));
     let answer = proto::GetDataBlobResponse {
@@ -79,7 +79,7 @@ fn data_is_kept_for_the_others() {
 }
 
 #[test]
-fn data_that_cannot_be_kept_is_refused() {
+fn invalid_or_oversized_blobs_are_refused() {
     let mut world = enabled();
     let alice = world.enter("alice");
     let long = "k".repeat(257);
@@ -100,7 +100,7 @@ fn data_that_cannot_be_kept_is_refused() {
 }
 
 #[test]
-fn data_is_not_kept_unless_the_configuration_says_so() {
+fn store_is_refused_when_blobs_are_disabled() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let asked = store(0, Some(key("a")), b"x");

@@ -1,4 +1,4 @@
-//! Data messages between sessions: numbered, addressed, permitted, queued.
+//! Tests of data messages: sequence numbers, destinations, permissions and queueing.
 
 use super::*;
 use prost::Message as _;
@@ -63,7 +63,7 @@ fn three() -> (World, [usize; 3]) {
 }
 
 #[test]
-fn packets_are_stamped_and_go_to_everybody_else() {
+fn packets_carry_their_sender_and_reach_their_destinations() {
     let (mut world, [alice, bob, carol]) = three();
     send(&mut world, alice, Channel::Reliable, packet(1, &[], "hi"));
     assert!(received(&mut world, alice).is_empty());
@@ -90,7 +90,7 @@ fn packets_are_stamped_and_go_to_everybody_else() {
 }
 
 #[test]
-fn a_number_counts_once_and_only_upwards() {
+fn duplicate_and_older_sequence_numbers_are_dropped() {
     let (mut world, [alice, bob, _]) = three();
     for (sequence, payload) in [(1, "a"), (2, "b"), (2, "b"), (1, "a"), (4, "d"), (3, "c")] {
         send(
@@ -102,11 +102,11 @@ fn a_number_counts_once_and_only_upwards() {
     }
     assert_eq!(payloads(&mut world, bob), ["a", "b", "d"]);
     assert_eq!(world.seats[alice].session.discards().duplicate_data, 3);
-    // A message that comes by another way as well is handed over once.
+    // A message that arrives over two paths is delivered once.
     let again = std::sync::Arc::clone(&world.data[0]);
     world.input(bob, Input::Data(again));
     assert!(payloads(&mut world, bob).is_empty());
-    // Without numbers, every message counts.
+    // Messages without a sequence number are not deduplicated.
     send(&mut world, alice, Channel::Reliable, packet(0, &[], "x"));
     send(&mut world, alice, Channel::Reliable, packet(0, &[], "x"));
     assert_eq!(payloads(&mut world, bob), ["x", "x"]);
@@ -133,7 +133,7 @@ fn ten_thousand_messages_arrive_in_order_once_each() {
 }
 
 #[test]
-fn whoever_may_not_send_does_not() {
+fn forbidden_and_malformed_packets_are_dropped() {
     let mut world = World::new();
     let mut mute = claims("mute");
     mute.video.get_or_insert_default().can_publish_data = Some(false);
@@ -162,7 +162,7 @@ fn whoever_may_not_send_does_not() {
 }
 
 #[test]
-fn agents_speak_for_others_and_the_hidden_for_nobody() {
+fn agents_may_set_the_sender_and_hidden_senders_are_anonymous() {
     let mut world = World::new();
     let mut agent = claims("agent");
     agent.kind = "agent".into();
@@ -234,7 +234,7 @@ fn old_clients_address_by_sid() {
 }
 
 #[test]
-fn messages_wait_for_the_channel_up_to_a_limit() {
+fn messages_are_queued_up_to_a_limit_until_the_channel_opens() {
     let mut config = config();
     config.limits.data_queue_bytes_max = 1000;
     let mut world = World::with(config);
@@ -276,7 +276,7 @@ fn messages_wait_for_the_channel_up_to_a_limit() {
 }
 
 #[test]
-fn v0_receives_on_its_subscriber_connection() {
+fn dual_connection_client_receives_data_on_the_subscriber_connection() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.join(claims("bob"), parameters(false));
@@ -291,7 +291,7 @@ fn v0_receives_on_its_subscriber_connection() {
 }
 
 #[test]
-fn what_comes_during_the_join_is_handed_over_after_it() {
+fn data_received_during_the_join_is_delivered_after_it() {
     let (mut world, [alice, ..]) = three();
     send(
         &mut world,
@@ -312,9 +312,9 @@ fn what_comes_during_the_join_is_handed_over_after_it() {
     assert_eq!(payloads(&mut world, dave), ["before"]);
 }
 
-/// The client's connection has acknowledged a message that its session had not seen when another node took it over.
+/// SCTP acknowledged a message that the session had not yet handled at the time of the takeover.
 #[test]
-fn the_last_messages_before_a_move_are_passed_on_and_those_of_the_removed_are_not() {
+fn last_data_is_forwarded_after_a_takeover_but_not_after_removal() {
     let (mut world, [alice, bob, carol]) = three();
     world.adopt("alice", parameters(true));
     world.command(remove("carol"));
@@ -322,7 +322,7 @@ fn the_last_messages_before_a_move_are_passed_on_and_those_of_the_removed_are_no
     for (seat, said) in [(alice, "moved"), (carol, "removed")] {
         let payload = packet(1, &[], said);
         world.seats[seat].session.take_last_data(&payload);
-        // It comes once, however often.
+        // The duplicate is dropped.
         world.seats[seat].session.take_last_data(&payload);
     }
     world.run();

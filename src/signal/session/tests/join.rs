@@ -1,4 +1,4 @@
-//! Joins, both ways, and how sessions end.
+//! Tests of joining with one or two peer connections, and of ending sessions.
 
 use super::*;
 use crate::token::{VideoGrant, verify};
@@ -11,7 +11,7 @@ fn join_response(replies: &[Message]) -> &proto::JoinResponse {
 }
 
 #[test]
-fn v0_gets_two_connections_and_waits_for_our_offer() {
+fn dual_connection_join_makes_the_subscriber_connection_primary() {
     let mut world = World::new();
     let alice = world.join(claims("alice"), parameters(false));
     let replies = world.seats[alice].take();
@@ -38,7 +38,8 @@ fn v0_gets_two_connections_and_waits_for_our_offer() {
         [media::Command::CreatePeers { single: false, .. }]
     ));
 
-    // Our offer out, the client's answer in, and only the subscriber connection counts.
+    // The server offers and the client answers. Only the subscriber connection activates the
+    // participant.
     world.media(
         alice,
         media::Event::Offer {
@@ -75,7 +76,7 @@ fn v0_gets_two_connections_and_waits_for_our_offer() {
 }
 
 #[test]
-fn a_client_with_weak_h264_publishes_with_another_codec() {
+fn client_with_the_no_h264_quirk_publishes_vp8() {
     let mut world = World::new();
     let mut parameters = parameters(true);
     parameters.client.browser = "Firefox".into();
@@ -101,7 +102,7 @@ fn a_client_with_weak_h264_publishes_with_another_codec() {
 }
 
 #[test]
-fn the_go_sdk_gets_no_answer_before_it_is_ready() {
+fn join_offer_from_the_go_sdk_is_delayed() {
     let mut world = World::new();
     let mut parameters = parameters(true);
     parameters.client.sdk = proto::client_info::Sdk::Go as i32;
@@ -114,7 +115,7 @@ fn the_go_sdk_gets_no_answer_before_it_is_ready() {
 }
 
 #[test]
-fn v1_offer_and_tracks_of_the_join_request_reach_the_engine_at_once() {
+fn join_request_offer_and_tracks_reach_the_engine_immediately() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let track = world.publish(alice, camera());
@@ -174,7 +175,7 @@ fn v1_offer_and_tracks_of_the_join_request_reach_the_engine_at_once() {
 }
 
 #[test]
-fn candidates_follow_the_first_answer_to_an_sdk_on_the_rust_core() {
+fn first_answer_trickles_candidates_for_rust_core_sdks() {
     use proto::client_info::Sdk;
     const HEAD: &str = "v=0\r\nm=audio 0 x 0\r\na=mid:a\r\nm=video 9 x 96\r\na=mid:b\r\n";
     const CANDIDATE: &str = "candidate:1 1 udp 1 192.0.2.1 7882 typ host";
@@ -212,7 +213,7 @@ fn candidates_follow_the_first_answer_to_an_sdk_on_the_rust_core() {
 }
 
 #[test]
-fn others_hear_of_comings_and_goings() {
+fn clients_are_notified_of_joins_and_leaves() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.seats[alice].take();
@@ -236,12 +237,12 @@ fn others_hear_of_comings_and_goings() {
 }
 
 #[test]
-fn whichever_comes_first_outcome_or_events_a_joiner_sees_everybody_once() {
+fn concurrent_joiners_see_each_participant_exactly_once() {
     for outcome_first in [false, true] {
         let mut world = World::new();
         world.outcome_first = outcome_first;
         world.enter("alice");
-        // The two joins are in the log one after the other before either session hears of its own.
+        // Both joins are applied before either session receives its result.
         let bob = world.begin_join(claims("bob"), parameters(true));
         let carol = world.begin_join(claims("carol"), parameters(true));
         world.run();
@@ -281,7 +282,7 @@ fn hidden_participants_are_not_shown() {
 }
 
 #[test]
-fn the_newest_session_of_an_identity_stays() {
+fn duplicate_identity_disconnects_the_older_session() {
     let mut world = World::new();
     let watcher = world.enter("watcher");
     let old = world.enter("alice");
@@ -306,7 +307,7 @@ fn the_newest_session_of_an_identity_stays() {
 }
 
 #[test]
-fn removal_and_deletion_are_final() {
+fn participant_removal_and_room_deletion_disconnect_clients() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -368,7 +369,7 @@ fn a_join_without_quorum_is_refused_and_undone_later() {
 }
 
 #[test]
-fn a_client_that_went_away_during_its_join_leaves_again() {
+fn join_is_rolled_back_if_the_client_disconnects_first() {
     let mut world = World::new();
     let alice = world.begin_join(claims("alice"), parameters(true));
     let now = world.now;
@@ -379,7 +380,7 @@ fn a_client_that_went_away_during_its_join_leaves_again() {
 }
 
 #[test]
-fn room_configuration_of_the_token_makes_the_room() {
+fn join_creates_the_room_from_the_token_configuration() {
     let mut world = World::new();
     let mut alice = claims("alice");
     alice.room_config = serde_json::from_str(
@@ -437,7 +438,7 @@ fn tokens_are_renewed_in_time_and_when_the_claims_change() {
 }
 
 #[test]
-fn a_node_that_stops_sends_its_clients_elsewhere() {
+fn shutdown_asks_clients_to_reconnect_and_refuses_joins() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.input(alice, Input::Shutdown);
@@ -455,7 +456,7 @@ fn a_node_that_stops_sends_its_clients_elsewhere() {
 }
 
 #[test]
-fn a_departure_is_asked_for_until_there_is_a_quorum() {
+fn leave_is_retried_until_there_is_a_quorum() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.minority = true;
@@ -517,7 +518,7 @@ fn metadata_changes_need_permission_and_are_answered() {
 }
 
 #[test]
-fn large_rooms_hear_of_spectators_in_batches() {
+fn large_rooms_batch_updates_of_non_publishers() {
     let mut world = World::with(crate::config::SessionConfig {
         update_batch_above: 2,
         ..config()
@@ -528,7 +529,7 @@ fn large_rooms_hear_of_spectators_in_batches() {
     world.enter("carol");
     let dave = world.enter("dave");
     assert!(world.seats[alice].take_updates().is_empty());
-    // One who publishes is told at once, before anybody subscribes to it.
+    // A publisher's update is sent immediately, before any subscription to it.
     world.publish(dave, camera());
     let updates = world.seats[alice].take_updates();
     assert_eq!(updates.len(), 1);
@@ -540,7 +541,7 @@ fn large_rooms_hear_of_spectators_in_batches() {
 }
 
 #[test]
-fn room_updates_carry_metadata_at_once_and_counts_after_a_while() {
+fn room_updates_send_metadata_immediately_and_delay_counts() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let rooms = |world: &mut World| -> Vec<proto::Room> {
@@ -563,7 +564,7 @@ fn room_updates_carry_metadata_at_once_and_counts_after_a_while() {
 }
 
 #[test]
-fn pings_are_answered_both_ways() {
+fn ping_and_ping_req_get_matching_pongs() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.seats[alice].take();
@@ -587,7 +588,7 @@ fn pings_are_answered_both_ways() {
 }
 
 #[test]
-fn a_simulated_speech_begins_and_ends() {
+fn simulated_speaker_update_ends_after_its_duration() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.seats[alice].take();
@@ -613,7 +614,7 @@ fn a_simulated_speech_begins_and_ends() {
 }
 
 #[test]
-fn a_departure_that_happened_in_a_gap_of_the_events_is_over() {
+fn pending_leave_completes_when_a_snapshot_lacks_the_participant() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.enter("bob");
@@ -638,7 +639,7 @@ fn a_departure_that_happened_in_a_gap_of_the_events_is_over() {
 }
 
 #[test]
-fn a_join_without_an_answer_is_undone_though_a_gap_of_the_events_does_not_show_it() {
+fn unconfirmed_join_is_rolled_back_even_if_a_snapshot_lacks_it() {
     let mut world = World::new();
     world.enter("bob");
     world.minority = true;

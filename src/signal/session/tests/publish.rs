@@ -1,4 +1,4 @@
-//! Tracks from the request to the announcement, muted, watched and ended.
+//! Tests of publishing, muting, dynacast and unpublishing.
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn refusals(world: &mut World, seat: usize) -> Vec<Reason> {
 }
 
 #[test]
-fn a_track_is_announced_once_it_is_described() {
+fn track_is_announced_once_its_codecs_are_negotiated() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -62,18 +62,18 @@ fn a_track_is_announced_once_it_is_described() {
     let media = world.seats[bob].take_media();
     let stream = format!("{}|{track}", world.seats[alice].session.sid());
     assert!(matches!(&media[..], [media::Command::Subscribe { stream: s, .. }] if *s == stream));
-    // The first subscriber is told to the publisher.
+    // The publisher is notified of its first subscriber.
     let told = world.seats[alice].take();
     assert!(told.iter().any(
         |reply| matches!(reply, Message::TrackSubscribed(t) if t.track_sid == track.as_str())
     ));
-    // The log has what a takeover needs.
+    // The SSRCs are replicated, because a takeover needs them.
     let (_, replicated) = world.room().track(&track).expect("in the room");
     assert_eq!(replicated.codecs[0].layers[2].ssrc, 3);
 }
 
 #[test]
-fn a_codec_that_the_client_does_not_offer_is_replaced_for_everybody() {
+fn codec_fallback_is_reported_to_all_clients() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -95,7 +95,7 @@ fn a_codec_that_the_client_does_not_offer_is_replaced_for_everybody() {
 }
 
 #[test]
-fn stream_numbers_alone_are_no_news() {
+fn ssrc_change_sends_no_participant_update() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -116,7 +116,7 @@ fn stream_numbers_alone_are_no_news() {
 }
 
 #[test]
-fn whoever_may_not_publish_is_told_so() {
+fn publishing_without_permission_is_refused() {
     let mut world = World::new();
     let mut alice = claims("alice");
     alice.video.get_or_insert_default().can_publish_sources = vec!["microphone".into()];
@@ -166,7 +166,7 @@ fn without_quorum_publishing_fails_and_a_late_success_is_undone() {
 }
 
 #[test]
-fn mutes_reach_everybody() {
+fn mute_reaches_the_engine_and_the_clients() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -192,7 +192,7 @@ fn mutes_reach_everybody() {
         replies
             .iter()
             .all(|reply| !matches!(reply, Message::Mute(_))),
-        "its own doing"
+        "the client's own mute is not echoed"
     );
     world.ask(alice, mute(false));
     assert!(!world.seats[bob].take_updates()[0].tracks[0].muted);
@@ -212,7 +212,7 @@ fn mutes_reach_everybody() {
 }
 
 #[test]
-fn a_mute_during_publication_is_not_undone_by_it() {
+fn rapid_mute_toggles_keep_the_last_state_without_an_echo() {
     let mut world = World::new();
     world.outcome_first = true;
     let alice = world.enter("alice");
@@ -248,7 +248,7 @@ fn a_mute_during_publication_is_not_undone_by_it() {
 }
 
 #[test]
-fn an_ended_track_leaves_the_room_and_a_removed_one_its_publisher() {
+fn track_is_unpublished_when_it_ends_or_permission_is_revoked() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -297,7 +297,7 @@ fn an_ended_track_leaves_the_room_and_a_removed_one_its_publisher() {
 }
 
 #[test]
-fn a_backup_codec_joins_its_track() {
+fn backup_codec_is_added_to_the_existing_track() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let track = world.publish(alice, camera());
@@ -318,7 +318,7 @@ fn a_backup_codec_joins_its_track() {
 }
 
 #[test]
-fn layers_are_wanted_at_once_and_unwanted_after_a_while() {
+fn dynacast_enables_layers_immediately_and_pauses_them_after_a_delay() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let track = world.publish(alice, camera());
@@ -358,7 +358,7 @@ fn layers_are_wanted_at_once_and_unwanted_after_a_while() {
 }
 
 #[test]
-fn audio_and_video_settings_reach_the_others() {
+fn audio_and_video_track_updates_reach_other_clients() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -397,7 +397,7 @@ fn audio_and_video_settings_reach_the_others() {
 }
 
 #[test]
-fn changes_that_come_too_fast_are_merged_for_each_reader() {
+fn rapid_participant_updates_are_coalesced() {
     use prost::Message as _;
     let mut world = World::new();
     let (alice, bob) = (world.enter("alice"), world.enter("bob"));
@@ -429,7 +429,7 @@ fn changes_that_come_too_fast_are_merged_for_each_reader() {
         "{} updates, {bytes} bytes",
         updates.len()
     );
-    // The last state is told all the same.
+    // The final state is still delivered.
     let last = updates.last().expect("an update");
     let muted = last.tracks.iter().filter(|track| track.muted);
     let muted: Vec<&str> = muted.map(|track| track.sid.as_str()).collect();
@@ -437,7 +437,7 @@ fn changes_that_come_too_fast_are_merged_for_each_reader() {
 }
 
 #[test]
-fn a_delayed_update_brings_new_tracks_and_a_departure_is_not_delayed() {
+fn update_rate_limit_delays_new_tracks_but_not_leaves() {
     let mut world = World::new();
     let (alice, bob) = (world.enter("alice"), world.enter("bob"));
     world.publish(alice, microphone());
@@ -452,7 +452,7 @@ fn a_delayed_update_brings_new_tracks_and_a_departure_is_not_delayed() {
     }
     let told = world.seats[bob].take_updates();
     assert!((1..5).contains(&told.len()), "{} updates", told.len());
-    // Its camera waits with the update that names it, and comes with it.
+    // The subscription to the camera waits for the delayed update that announces it.
     world.seats[bob].take_media();
     let camera = world.publish(alice, camera());
     let subscribed = |world: &mut World| {

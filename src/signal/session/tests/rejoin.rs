@@ -1,4 +1,4 @@
-//! New joins that take over the sid of a session whose node is gone.
+//! Tests of joins that reuse the sid of a session whose node was lost.
 
 use flotilla_model::cluster::{Formats, LossCause, Node};
 use flotilla_model::encoding::VERSION;
@@ -16,7 +16,7 @@ const CONNECTED: media::Event = media::Event::Connected {
     target: Target::Publisher,
 };
 
-/// Alice is active at node 1. Returns her seat too.
+/// Returns a world in which alice is active on node 1, and her session's index.
 fn call() -> (World, usize) {
     let mut world = World::new();
     for id in [1, 2] {
@@ -78,7 +78,7 @@ fn the_replaced_client_cannot_resume_although_both_joined_with_one_token() {
 }
 
 #[test]
-fn the_new_client_stays_only_if_its_media_connects() {
+fn rejoined_participant_expires_unless_its_media_connects() {
     for connects in [false, true] {
         let (mut world, first) = call();
         let second = world.rejoin(first);
@@ -105,7 +105,7 @@ fn a_track_keeps_its_sid_if_it_is_published_again_in_time() {
 }
 
 #[test]
-fn the_new_client_inherits_no_wishes_and_no_restriction() {
+fn rejoin_inherits_neither_track_settings_nor_subscription_restrictions() {
     let (mut world, first) = call();
     let second = world.rejoin(first);
     assert!(world.seats[second].session.take_snapshot_changed());
@@ -115,12 +115,12 @@ fn the_new_client_inherits_no_wishes_and_no_restriction() {
 }
 
 #[test]
-fn a_takeover_after_a_rejoin_asks_the_client_for_its_messages() {
+fn takeover_after_a_rejoin_requests_data_retransmission() {
     let (mut world, first) = call();
     world.rejoin(first);
     let next = world.begin_adopt("alice", parameters(true));
     world.run();
-    // One node has only numbers of the former client.
+    // One node has only the previous client's sequence numbers.
     let acknowledged = crate::session::takeover::rejoin::sequence_offset(alice(&world)) + 9;
     world.input(
         next,
@@ -135,7 +135,7 @@ fn a_takeover_after_a_rejoin_asks_the_client_for_its_messages() {
 }
 
 #[test]
-fn a_client_that_resumes_during_the_verdict_on_its_node_is_not_awaited() {
+fn resume_concurrent_with_node_loss_clears_awaits_client() {
     let (mut world, _) = call();
     let next = world.begin_adopt("alice", parameters(true));
     world.command(Command::NodeLost {

@@ -1,4 +1,4 @@
-//! Signal connections that break and come back, media that fails, takeovers.
+//! Tests of signal resumes, media failures and moves to another node.
 
 use super::*;
 use crate::connect::Reconnect;
@@ -13,7 +13,7 @@ fn reconnect(world: &World, seat: usize) -> Reconnect {
 }
 
 #[test]
-fn a_resume_brings_reconnect_first_and_then_everything() {
+fn resume_sends_the_reconnect_response_and_then_the_full_state() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -25,7 +25,7 @@ fn a_resume_brings_reconnect_first_and_then_everything() {
     world.enter("dave");
     assert!(
         world.seats[alice].take().is_empty(),
-        "there is nobody to tell"
+        "no responses while disconnected"
     );
     assert!(
         world.seats[alice]
@@ -47,7 +47,7 @@ fn a_resume_brings_reconnect_first_and_then_everything() {
     assert!(matches!(&replies[0], Message::Reconnect(reconnect)
         if reconnect.server_info.is_some() && reconnect.last_message_seq == 0));
     let Message::Update(update) = &replies[1] else {
-        panic!("everybody comes next, not {:?}", replies[1]);
+        panic!("expected a participant update, got {:?}", replies[1]);
     };
     let mut states: Vec<_> = update
         .participants
@@ -60,14 +60,14 @@ fn a_resume_brings_reconnect_first_and_then_everything() {
         [("alice", 1), ("bob", 1), ("carol", 3), ("dave", 1)]
     );
     assert!(matches!(replies[2], Message::RoomUpdate(_)));
-    // The session stays: nothing is subscribed anew and nothing expires.
+    // The resume cancels the timeout, so the session and the track remain.
     world.advance(Duration::from_secs(60));
     assert!(world.seats[alice].closed.is_empty());
     assert!(world.room().track(&track).is_some());
 }
 
 #[test]
-fn who_does_not_come_back_leaves() {
+fn participant_leaves_after_the_resume_timeout() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let target = Target::Publisher;
@@ -82,7 +82,7 @@ fn who_does_not_come_back_leaves() {
 }
 
 #[test]
-fn a_client_whose_media_never_came_up_is_soon_gone() {
+fn resume_timeout_is_shorter_if_media_never_connected() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.input(alice, Input::SignalClosed);
@@ -93,7 +93,7 @@ fn a_client_whose_media_never_came_up_is_soon_gone() {
 }
 
 #[test]
-fn a_client_that_closed_its_media_as_well_is_gone() {
+fn participant_leaves_one_second_after_closing_signal_and_media() {
     for media_first in [true, false] {
         let mut world = World::new();
         let alice = world.enter("alice");
@@ -103,20 +103,20 @@ fn a_client_that_closed_its_media_as_well_is_gone() {
         if media_first {
             world.media(alice, closed);
             world.advance(Duration::from_secs(60));
-            assert_eq!(world.room().participants.len(), 1, "it may say why");
+            assert_eq!(world.room().participants.len(), 1, "signal is still open");
             world.input(alice, Input::SignalClosed);
         } else {
             world.input(alice, Input::SignalClosed);
             world.media(alice, closed);
         }
-        assert_eq!(world.room().participants.len(), 1, "it may join anew");
+        assert_eq!(world.room().participants.len(), 1, "it may rejoin");
         world.advance(Duration::from_secs(1));
         assert!(world.room().participants.is_empty());
     }
 }
 
 #[test]
-fn failed_media_asks_for_a_resume_and_waits_briefly() {
+fn media_failure_requests_a_resume_with_a_short_timeout() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let target = Target::Publisher;
@@ -154,7 +154,7 @@ fn failed_media_asks_for_a_resume_and_waits_briefly() {
 }
 
 #[test]
-fn old_clients_are_not_told_of_actions_they_do_not_know() {
+fn protocol_12_client_gets_a_signal_close_instead_of_a_resume_action() {
     let mut world = World::new();
     let mut old = parameters(false);
     old.client.protocol = 12;
@@ -172,7 +172,7 @@ fn old_clients_are_not_told_of_actions_they_do_not_know() {
 }
 
 #[test]
-fn sync_state_restores_wishes_and_exposes_strangers() {
+fn sync_state_restores_subscriptions_and_rejects_unknown_tracks() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -227,7 +227,7 @@ fn sync_state_restores_wishes_and_exposes_strangers() {
 }
 
 #[test]
-fn v0_gets_a_new_offer_after_a_resume() {
+fn dual_connection_resume_restarts_ice() {
     let mut world = World::new();
     let alice = world.join(claims("alice"), parameters(false));
     world.seats[alice].take_media();
@@ -240,7 +240,7 @@ fn v0_gets_a_new_offer_after_a_resume() {
 }
 
 #[test]
-fn a_session_that_moved_to_another_node_ends_without_a_word_to_the_room() {
+fn rehomed_session_ends_without_leaving_the_room() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -273,7 +273,7 @@ fn a_session_that_moved_to_another_node_ends_without_a_word_to_the_room() {
 }
 
 #[test]
-fn unknown_sessions_start_over() {
+fn resume_of_an_unknown_session_forces_a_full_reconnect() {
     let refusal = crate::session::resume_refusal();
     let Some(Message::Leave(leave)) = refusal.message else {
         panic!("a leave");
@@ -283,7 +283,7 @@ fn unknown_sessions_start_over() {
 }
 
 #[test]
-fn a_reply_that_got_lost_is_repeated() {
+fn resume_resends_a_lost_track_published_response() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.seats[alice].connected = false;
@@ -307,7 +307,7 @@ fn a_reply_that_got_lost_is_repeated() {
 }
 
 #[test]
-fn a_session_whose_engine_has_started_anew_is_resumed_and_nobody_leaves() {
+fn engine_restart_resumes_the_session_without_a_leave() {
     let mut world = World::new();
     let (alice, bob) = (world.enter("alice"), world.enter("bob"));
     let before = world.room().participants[&"alice".into()].clone();
@@ -319,7 +319,7 @@ fn a_session_whose_engine_has_started_anew_is_resumed_and_nobody_leaves() {
         world.seats[alice].closed.last(),
         Some(Close::Session { .. })
     ));
-    // The same node takes the session over from itself.
+    // The client resumes through a takeover.
     let again = world.adopt("alice", parameters(true));
     let replies = world.seats[again].take();
     assert!(matches!(replies.first(), Some(Message::Reconnect(_))));
@@ -336,7 +336,7 @@ fn a_session_whose_engine_has_started_anew_is_resumed_and_nobody_leaves() {
 }
 
 #[test]
-fn without_its_peers_a_session_starts_over() {
+fn lost_peers_force_a_full_reconnect() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.media(alice, media::Event::Lost);

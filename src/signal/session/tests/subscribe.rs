@@ -1,4 +1,4 @@
-//! What subscribers receive, of their own will, by permission and in which size.
+//! Tests of subscription requests, permissions and layer selection.
 
 use super::*;
 use flotilla_model::id::ParticipantSid;
@@ -19,7 +19,7 @@ fn setting(track: &TrackSid) -> proto::UpdateTrackSettings {
     }
 }
 
-/// The settings told last.
+/// Returns the settings last sent to the media engine.
 fn settings(world: &mut World, seat: usize) -> Option<media::Settings> {
     let media = world.seats[seat].take_media();
     media.into_iter().rev().find_map(|command| match command {
@@ -30,7 +30,7 @@ fn settings(world: &mut World, seat: usize) -> Option<media::Settings> {
 }
 
 #[test]
-fn selective_subscribers_get_what_they_ask_for() {
+fn client_without_auto_subscribe_receives_only_requested_tracks() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let mut selective = parameters(true);
@@ -66,7 +66,7 @@ fn selective_subscribers_get_what_they_ask_for() {
 }
 
 #[test]
-fn tracks_that_share_a_log_entry_are_all_told() {
+fn tracks_in_one_log_entry_are_all_announced() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let mut selective = parameters(true);
@@ -100,12 +100,12 @@ fn tracks_that_share_a_log_entry_are_all_told() {
 }
 
 #[test]
-fn a_publisher_is_told_before_its_media() {
+fn track_is_announced_before_its_publisher_connects() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
     let track = world.publish(alice, camera());
-    // In one sequence of outputs: the update with the track, then the subscription.
+    // Bob gets the track update before alice's media connects.
     let replies = world.seats[bob].take_updates();
     assert!(
         replies
@@ -118,7 +118,7 @@ fn a_publisher_is_told_before_its_media() {
 }
 
 #[test]
-fn publishers_decide_who_may_subscribe() {
+fn subscription_permission_controls_subscribers() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -168,7 +168,7 @@ fn publishers_decide_who_may_subscribe() {
 }
 
 #[test]
-fn a_subscription_permission_is_bounded() {
+fn subscription_permission_size_is_limited() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let track = world.publish(alice, camera());
@@ -210,7 +210,7 @@ fn a_subscription_permission_is_bounded() {
 }
 
 #[test]
-fn an_administrator_takes_and_gives_the_right_to_subscribe() {
+fn can_subscribe_changes_remove_and_restore_subscriptions() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -236,7 +236,7 @@ fn an_administrator_takes_and_gives_the_right_to_subscribe() {
 }
 
 #[test]
-fn the_size_on_the_screen_chooses_the_layer() {
+fn requested_video_size_selects_the_layer() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -297,7 +297,7 @@ fn adaptive_subscribers_begin_with_the_lowest_layer() {
 }
 
 #[test]
-fn departures_end_subscriptions() {
+fn publisher_leave_ends_its_subscriptions() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -316,7 +316,7 @@ fn departures_end_subscriptions() {
 }
 
 #[test]
-fn missing_sections_are_asked_for() {
+fn missing_media_sections_are_requested_from_the_client() {
     let mut world = World::new();
     let alice = world.enter("alice");
     world.seats[alice].take();
@@ -332,7 +332,7 @@ fn missing_sections_are_asked_for() {
 }
 
 #[test]
-fn speakers_are_told_in_eighths_to_those_who_hear_them() {
+fn speaker_levels_are_quantized_and_sent_to_speaker_and_subscribers() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -371,7 +371,7 @@ fn speakers_are_told_in_eighths_to_those_who_hear_them() {
 }
 
 #[test]
-fn a_gap_in_the_events_is_closed_by_a_snapshot() {
+fn snapshot_resynchronizes_a_session_that_missed_events() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
@@ -380,7 +380,7 @@ fn a_gap_in_the_events_is_closed_by_a_snapshot() {
         world.seats[seat].take();
         world.seats[seat].take_media();
     }
-    // The log goes on without alice's session hearing of it.
+    // Alice's session misses the following events.
     let mut seats = std::mem::take(&mut world.seats);
     world.command(remove("bob"));
     let carol = world.join(claims("carol"), parameters(true));
@@ -411,7 +411,7 @@ fn a_gap_in_the_events_is_closed_by_a_snapshot() {
 }
 
 #[test]
-fn a_client_without_a_tracks_codec_is_told() {
+fn subscriber_without_the_codec_gets_a_subscription_error() {
     let mut world = World::new();
     let alice = world.enter("alice");
     let bob = world.enter("bob");
