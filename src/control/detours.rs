@@ -1,62 +1,62 @@
-//! Finds ways round links between nodes that are cut.
+//! Routes traffic through a third node when the direct link between two nodes fails.
 //!
 //! ```text
-//! signs ─ look ─ nobody answers directly ─ others asked ─ one hears it ─┬─ shards: relay packets
-//!                                                                      └─ mesh: connections
+//! missed pings ─ indirect ping ─ a node reaches the target ─┬─ shards: relay packets
+//!                                                           └─ mesh: connections
 //! ```
-//! Each end of a link decides for what it sends. Packets take the way round as soon as a few signs of
-//! life are missing, which costs nothing if they were only late; connections are moved once the node
-//! counts as unreachable, since they have to be opened anew. Both go back when the direct way has been
-//! well for a while.
+//!
+//! Each end of a link routes its own outbound traffic. Packets are detoured after a few missed
+//! pings, which is cheap even if the pings were only late. Connections must be reopened, so they
+//! move only once the node is unreachable. Both return when the direct link is stable again.
 
 use flotilla_model::id::NodeId;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How often the node on the way is asked whether it still hears the other one, and shards are told
-/// again: one may have a new engine.
+/// Interval for rechecking that a detour's next hop reaches the target. Routes are also resent to
+/// the shards, whose engines may have restarted.
 pub const CONFIRM_INTERVAL: Duration = Duration::from_millis(1000);
-/// How long the direct way must have been well before it is used again.
+/// How long the direct link must be healthy before it is used again.
 const WELL_FOR: Duration = Duration::from_millis(1000);
-/// How often per bound of silence others are asked about the same node.
+/// Maximum number of indirect pings for one node per failure timeout.
 const ASKS_PER_BOUND: u32 = 5;
 
-/// What is known of another node.
+/// The state of the direct link to another node.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
-    /// How long nothing of it has come on the direct way.
+    /// Time since the last message on the direct link.
     pub silence: Duration,
-    /// Its process has ended.
+    /// Whether the node's process has exited.
     pub is_gone: bool,
-    /// Time there and back.
+    /// The link's RTT.
     pub round_trip: Duration,
 }
 
-/// What is to be done.
+/// An action for the detour driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Ask these, best first, whether they hear the node.
+    /// Ping the node indirectly through these candidates, listed by increasing RTT.
     Ask(NodeId, Vec<NodeId>),
-    /// Packets to the node go by this way.
+    /// Route packets for the node through this next hop, or directly if `None`.
     Packets(NodeId, Option<NodeId>),
-    /// Connections to the node do.
+    /// Route connections to the node through this next hop, or directly if `None`.
     Connections(NodeId, Option<NodeId>),
 }
 
 #[derive(Debug)]
 struct Way {
     via: Option<NodeId>,
-    /// Connections go that way as well.
+    /// Whether connections are detoured in addition to packets.
     is_whole: bool,
-    /// Others are being asked.
+    /// Whether an indirect ping is in flight.
     is_asked: bool,
-    /// When they may be asked again.
+    /// Earliest time of the next indirect ping.
     ask_at: Instant,
-    /// Since when the direct way is well.
+    /// When the direct link became healthy again.
     well_since: Option<Instant>,
 }
 
-/// The decisions, without clock or network.
+/// Chooses a next hop for each node whose direct link has failed.
 #[derive(Debug)]
 pub struct Detours {
     bound: Duration,
@@ -64,7 +64,7 @@ pub struct Detours {
 }
 
 impl Detours {
-    /// Everything goes directly; a node silent for `bound` is unreachable.
+    /// Starts with direct routes only. A node that is silent for `bound` is unreachable.
     #[must_use]
     pub fn new(bound: Duration) -> Self {
         Self {
@@ -73,24 +73,24 @@ impl Detours {
         }
     }
 
-    /// Silence that makes packets look for another way: two or three signs of life are missing.
+    /// Returns the silence after which packets are detoured: two or three missed pings.
     fn suspicious(&self) -> Duration {
         self.bound * 3 / 5
     }
 
-    /// The ways that are in use.
+    /// Returns the active detours as (destination, next hop).
     pub fn ways(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         let ways = self.ways.iter();
         ways.filter_map(|(node, way)| Some((*node, way.via?)))
     }
 
-    /// Whether every link was well at the last look, so that only a new silence can change anything.
+    /// Returns whether every direct link was healthy at the last tick.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.ways.is_empty()
     }
 
-    /// Looks at everybody.
+    /// Checks all links and returns the resulting indirect pings and route changes.
     pub fn look(&mut self, now: Instant, peers: &BTreeMap<NodeId, Peer>) -> Vec<Step> {
         let mut steps = Vec::new();
         self.ways.retain(|node, way| {
@@ -148,7 +148,7 @@ impl Detours {
         steps
     }
 
-    /// Who of those asked hears the node.
+    /// Handles the result of an indirect ping. `hearing` lists the candidates that reach `node`.
     pub fn heard(&mut self, now: Instant, node: NodeId, hearing: &[NodeId]) -> Vec<Step> {
         let Some(way) = self.ways.get_mut(&node) else {
             return Vec::new();
@@ -172,7 +172,7 @@ impl Detours {
 }
 
 impl Way {
-    /// There is no way any more.
+    /// Removes the detour and restores the direct routes.
     fn leave(&mut self, node: NodeId) -> Vec<Step> {
         let mut steps = Vec::new();
         if self.via.take().is_some() {
@@ -185,7 +185,7 @@ impl Way {
     }
 }
 
-/// Nodes that may carry what is meant for `node`, nearest first.
+/// Returns the candidate next hops for `node`, by increasing RTT.
 fn carriers(peers: &BTreeMap<NodeId, Peer>, node: NodeId, suspicious: Duration) -> Vec<NodeId> {
     let mut carriers: Vec<_> = peers
         .iter()

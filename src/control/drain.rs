@@ -1,8 +1,8 @@
-//! Empties this node: at a chosen rate, everybody it serves moves to their standby.
+//! Drains this node by moving its participants to other nodes at a limited rate.
 //!
-//! It begins when the log says that this node is draining (`flotilla node drain`), or when the process
-//! is asked to stop. [`Plan`] says who is next and is pure; `node/control/drain.rs` follows the log and proposes the
-//! moves: a client is asked to resume, and becomes the participant of the node that it reaches.
+//! A drain starts with `flotilla node drain` or on shutdown. [`Plan`] picks the next participants,
+//! and `node/control/drain.rs` drives it. Each client is asked to resume, and the node that it
+//! reaches becomes its new home.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,33 +12,33 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::command::Rehome;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 
-/// How often a serving node looks whether it is to drain.
+/// Interval at which a serving node checks whether it should drain.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often participants are picked.
 const STEP: Duration = Duration::from_millis(50);
-/// After this time a move that has not happened is asked for again.
+/// Timeout after which an incomplete move is retried.
 const AGAIN: Duration = Duration::from_secs(10);
 /// Moves per command.
 const MOVES_MAX: usize = 256;
 
-/// Who is to move where, and when.
+/// Schedules the participant moves of a drain.
 pub struct Plan {
     node: NodeId,
     per_second: u32,
-    /// How long balancers have to take this node out before the first move: a client that is asked to
-    /// resume would be led back here.
+    /// Delay before the first move, so that load balancers stop routing clients to this node.
     notice: Duration,
-    /// Since when it drains.
+    /// Start time of the drain.
     since: Option<Instant>,
-    /// Moves earned since the last pick, in parts of one.
+    /// Token bucket level, in fractional moves.
     earned: f64,
     picked_at: Option<Instant>,
-    /// Asked to move already, under which epoch and when.
+    /// The epoch and time of each requested move.
     asked: BTreeMap<(RoomName, ParticipantSid), (Epoch, Instant)>,
 }
 
 impl Plan {
-    /// A plan for this node at a rate.
+    /// Creates a plan that moves `per_second` participants per second after an initial delay of
+    /// `notice`.
     #[must_use]
     pub fn new(node: NodeId, per_second: u32, notice: Duration) -> Self {
         Self {
@@ -58,7 +58,7 @@ impl Plan {
         self.since.map_or(LOOK_INTERVAL, |_| STEP)
     }
 
-    /// Who moves next: nobody unless this node is draining and another one can take them. A move to this node
+    /// Returns the next moves, if this node is draining and a target exists. A move to this node
     /// itself means that the client should go to another region.
     pub fn pick(&mut self, now: Instant, state: &State) -> Vec<Rehome> {
         let is_draining = state
@@ -77,7 +77,7 @@ impl Plan {
             return Vec::new();
         }
         let rate = f64::from(self.per_second);
-        // The first pick takes one step's worth; nothing is saved up for longer than a second.
+        // The first pick gets one step's tokens. The bucket holds at most one second's worth.
         let since = self
             .picked_at
             .replace(now)
@@ -121,7 +121,7 @@ impl Plan {
     }
 }
 
-/// Whether another node could take what this one serves.
+/// Returns whether another serving node in the region could take over this node's participants.
 #[must_use]
 pub fn has_successor(state: &State, node: NodeId) -> bool {
     let Some(own) = state.nodes.get(&node) else {
@@ -133,7 +133,7 @@ pub fn has_successor(state: &State, node: NodeId) -> bool {
     })
 }
 
-/// Whether this node still has somebody at home.
+/// Returns true if the node is the home of no participant.
 #[must_use]
 pub fn is_empty(state: &State, node: NodeId) -> bool {
     let mut rooms = state.rooms.values();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_moves_at_the_rate() {
+    fn drain_moves_all_participants_at_the_configured_rate() {
         let mut world = crowd();
         let mut plan = Plan::new(NodeId(1), 40, Duration::ZERO);
         let start = Instant::now();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_does_not_happen_is_asked_for_again() {
+    fn incomplete_move_is_retried() {
         let world = crowd();
         let mut plan = Plan::new(NodeId(1), 100_000, Duration::ZERO);
         let start = Instant::now();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn balancers_have_their_time_first() {
+    fn drain_waits_for_load_balancers_before_the_first_move() {
         let mut world = crowd();
         let notice = Duration::from_secs(2);
         let mut plan = Plan::new(NodeId(1), 100_000, notice);
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(plan.pick(start, &world.state), []);
         assert_eq!(plan.pick(start + notice - STEP, &world.state), []);
         assert_eq!(plan.pick(start + notice, &world.state).len(), 100);
-        // The next drain has its own.
+        // A second drain has the same initial delay.
         set(&mut world, NodeState::Serving);
         assert_eq!(plan.pick(start + notice * 2, &world.state), []);
         set(&mut world, NodeState::Draining);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_moves_unless_it_drains_and_another_serves() {
+    fn moves_require_a_draining_node_and_a_successor() {
         let mut world = crowd();
         let mut plan = Plan::new(NodeId(1), 1000, Duration::ZERO);
         let start = Instant::now();

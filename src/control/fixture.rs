@@ -14,7 +14,7 @@ use flotilla_model::{State, fixture};
 use crate::liveness::detector::View;
 use crate::liveness::table::{Ailment, SignBook};
 
-/// What a node knows of a cluster that node 1 leads.
+/// Builds a view of a cluster whose leader is node 1.
 pub fn view<'a>(
     now: Instant,
     signs: &'a SignBook,
@@ -30,7 +30,7 @@ pub fn view<'a>(
     }
 }
 
-/// These nodes answered last at this time.
+/// Builds a liveness table in which `nodes` last responded at `start`.
 pub fn heard_at(start: Instant, nodes: [NodeId; 2]) -> SignBook {
     let mut signs = SignBook::default();
     for node in nodes {
@@ -40,9 +40,9 @@ pub fn heard_at(start: Instant, nodes: [NodeId; 2]) -> SignBook {
     signs
 }
 
-/// A state, and request ids for the commands given to it.
+/// A state machine that generates request ids for test commands.
 pub struct World {
-    /// The state.
+    /// The replicated state.
     pub state: State,
     requests: u128,
 }
@@ -66,14 +66,14 @@ impl World {
         self.apply(fixture::join("r", identity, 1));
     }
 
-    /// Applies a command, which must not be refused; what happened.
+    /// Applies a command and returns its events. Panics if it is rejected.
     pub fn apply(&mut self, command: Command) -> Vec<Event> {
         let applied = self.run(command);
         applied.result.expect("is carried out");
         applied.events
     }
 
-    /// Applies a command, which must be refused; why it was.
+    /// Applies a command and returns its rejection. Panics if it succeeds.
     pub fn refuse(&mut self, command: Command) -> Rejection {
         self.run(command).result.expect_err("is refused")
     }
@@ -93,7 +93,7 @@ impl World {
         room.participants.get(&"a".into()).expect("is in").epoch
     }
 
-    /// Moves `a`.
+    /// Moves participant `a` to node `home`.
     pub fn rehome(&mut self, home: u64) -> Vec<Event> {
         let epoch = self.epoch();
         self.apply(Command::Rehome {

@@ -1,39 +1,40 @@
-//! Holds the addresses that the log gives to this node, and goes on with whom it finds there.
+//! Decides which floating IPs this node holds.
 //!
-//! A node's record names its moving addresses: its own, and those of nodes whose people it took over.
-//! [`Plan`] says which of them are to be held now; `node/control/floating_ip.rs` is its driver.
+//! A node's record lists its own floating IP and those of lost nodes that it took over. [`Plan`]
+//! selects the addresses to hold, and `node/control/floating_ip.rs` drives it.
 //!
-//! - Its own address a node holds from when its record is in the log and nobody else's names it.
-//! - Another's it takes as soon as the log gives it, which is after the other's lease has ended. When the
-//!   other is back, it is held until nobody here is served there who does not know, then released.
-//! - Whoever has no lease, or is taken for lost, holds nothing.
+//! - A node holds its own address once it is registered and no other node's record lists the
+//!   address.
+//! - It acquires a lost node's address when the log assigns it, which is after that node's lease
+//!   expired. When the owner returns, the address is released once no local client depends on it.
+//! - A node that has no lease or is declared lost holds no address.
 
 use flotilla_model::State;
 use flotilla_model::id::{BootId, NodeId};
 use std::net::IpAddr;
 
-/// Which addresses are to be held.
+/// Selects the floating IPs that this node should hold.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     /// This node.
     pub node: NodeId,
-    /// This start of it.
+    /// This process's boot id.
     pub boot: BootId,
-    /// Its own moving address.
+    /// This node's configured floating IP.
     pub own: IpAddr,
 }
 
-/// What [`Plan`] says.
+/// The floating IPs that [`Plan`] assigns to this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Wanted {
-    /// To be held.
+    /// The addresses to hold.
     pub held: Vec<IpAddr>,
-    /// Of those, addresses whose owner is back.
+    /// The held addresses to release soon, because their owner has returned.
     pub owed: Vec<IpAddr>,
 }
 
 impl Plan {
-    /// What is to be held in a state.
+    /// Returns the addresses that this node should hold in `state`.
     #[must_use]
     pub fn wanted(&self, state: &State) -> Wanted {
         let record = state.nodes.get(&self.node);
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_one_nodes() {
+    fn floating_ip_is_held_by_at_most_one_node() {
         let mut world = World::new();
         let (one, two) = ([10, 0, 0, 1], [10, 0, 0, 2]);
         let plan = |id: u64, boot: u64, own: [u8; 4]| Plan {
@@ -104,7 +105,7 @@ mod tests {
         let held = |world: &World, plan: Plan| plan.wanted(&world.state).held;
         assert_eq!(held(&world, plan(1, 1, one)), [IpAddr::from(one)]);
         assert_eq!(held(&world, plan(2, 1, two)), [IpAddr::from(two)]);
-        assert!(held(&world, plan(1, 2, one)).is_empty(), "another start");
+        assert!(held(&world, plan(1, 2, one)).is_empty(), "another boot id");
         // Node 1 is lost, and node 2 has its address.
         with(&mut world, 1, 1, lost, &[]);
         with(&mut world, 2, 1, NodeState::Serving, &[two, one]);
@@ -112,7 +113,7 @@ mod tests {
         let wanted = plan(2, 1, two).wanted(&world.state);
         assert_eq!(wanted.held, [two, one].map(IpAddr::from));
         assert!(wanted.owed.is_empty());
-        // It comes back and waits until node 2 lets go.
+        // Node 1 restarts and waits until node 2 releases the address.
         with(&mut world, 1, 2, NodeState::Serving, &[one]);
         assert!(held(&world, plan(1, 2, one)).is_empty());
         assert_eq!(
@@ -121,7 +122,7 @@ mod tests {
         );
         with(&mut world, 2, 1, NodeState::Serving, &[two]);
         assert_eq!(held(&world, plan(1, 2, one)), [IpAddr::from(one)]);
-        // Given one address by mistake, nobody takes it.
+        // If two nodes are configured with the same address, neither holds it.
         with(&mut world, 2, 1, NodeState::Serving, &[one]);
         assert!(held(&world, plan(1, 2, one)).is_empty());
         assert!(held(&world, plan(2, 1, one)).is_empty());

@@ -1,7 +1,7 @@
-//! What a node decides about the cluster: liveness, leases, verdicts, drains, detours and imports.
+//! Sans-IO cluster control: failure detection, leases, drains, detours and region imports.
 //!
-//! Each decider takes the time and the facts as arguments, and returns actions. `flotilla-node` runs
-//! them with real clocks and sockets, the simulator with virtual ones.
+//! Each module takes the time and its observations as arguments and returns actions.
+//! `flotilla-node` runs them with real clocks and sockets, the simulator with virtual ones.
 
 pub mod detours;
 pub mod drain;

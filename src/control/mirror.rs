@@ -1,9 +1,12 @@
-//! A leader's copy of another region's export, and the imports that bring the log up to it.
+//! The leader's copy of another region's exported state, and the imports that apply it to the local
+//! log.
 //!
 //! ```text
 //! feed ─ batches ─► Mirror ─ records that would change the state ─► Import ─► this region's log
 //! ```
-//! The copy is in memory only. A new leader asks for the whole export, and writes only what differs.
+//!
+//! The copy is in memory only. A new leader requests the full export and proposes only the
+//! differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,25 +18,26 @@ use flotilla_model::id::{NodeId, Region, Revision, UnixMillis};
 use flotilla_model::region::{Founding, Import};
 use thiserror::Error;
 
-/// Bytes after which an import takes no further record. Larger entries delay joins.
+/// Size at which an import stops adding records. Larger log entries delay joins.
 const IMPORT_BYTES: usize = 256 * 1024;
-/// How often records that have lost are tried again: the winner may have left meanwhile.
+/// Retry interval for records that lost a conflict, because the winning record may have been
+/// removed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Why a batch was not taken.
+/// The reason why a batch was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BatchError {
     /// A batch is missing. The feed has to be opened again.
     #[error("the feed has a gap: it continues after revision {after}, but {known} came last")]
     Gap {
-        /// Where the batch starts.
+        /// The revision after which the batch starts.
         after: Revision,
-        /// Where the copy is.
+        /// The mirror's revision.
         known: Revision,
     },
     /// Another Raft group uses the region's name.
     #[error(
-        "the feed is of a group that node {} founded in term {}, which is not the region's present one: \
+        "the feed comes from a group that node {} bootstrapped in term {}, not from the region's current group: \
          empty the data folders of that group and let its nodes join again", .0.node, .0.term
     )]
     OtherGroup(Founding),
@@ -43,9 +47,9 @@ pub enum BatchError {
          remove it and let its nodes join again"
     )]
     Behind {
-        /// Where the batch ends.
+        /// The revision at which the batch ends.
         revision: Revision,
-        /// What this region's log has.
+        /// The revision that this region has already imported.
         imported: Revision,
     },
 }
@@ -78,16 +82,17 @@ impl Mirror {
         }
     }
 
-    /// Revision after which a feed continues this copy.
+    /// Returns the revision from which the feed should resume.
     #[must_use]
     pub const fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Takes the next batch of the feed.
+    /// Applies the next batch of the feed to the copy.
     ///
     /// # Errors
-    /// The batch does not continue the copy, which stays as it was.
+    /// Fails if the batch does not follow the copy's revision or comes from another group. The copy
+    /// is then unchanged.
     pub fn take(&mut self, now: Instant, batch: Batch, state: &State) -> Result<(), BatchError> {
         if batch.founding != self.founding {
             return Err(BatchError::OtherGroup(batch.founding));
@@ -115,13 +120,14 @@ impl Mirror {
         }
         for record in batch.records {
             if let Record::Participant(room, ..) | Record::ExtendedParticipant(room, ..) = &record {
-                // The room may have closed here.
+                // Import the room again, because it may have closed in this region.
                 self.pending.insert(Key::Room(room.clone()));
             }
             self.pending.insert(record.key());
             self.records.insert(record.key(), record);
         }
-        // Only a batch proves that the copy is fresh. An old one would bring back participants that are gone.
+        // Retry only when a batch proves the copy fresh. A stale copy would restore departed
+        // participants.
         if self.retry_at.is_none_or(|at| at <= now) {
             self.retry_at = Some(now + RETRY_INTERVAL);
             let lost = self
@@ -133,7 +139,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Compares everything again. To be called when the outcome of an import is not known.
+    /// Marks all records for comparison with the state. Call it when the outcome of an import is
+    /// unknown.
     pub fn compare_all(&mut self, state: &State) {
         let nodes = state.nodes_in(&self.region).map(|node| Key::Node(node.id));
         let participants = state.imported_from(&self.region);
@@ -165,8 +172,8 @@ impl Mirror {
         );
     }
 
-    /// What to propose next; `None` if the state is up to date. `state` has the former import in it,
-    /// and `at` is the log's time.
+    /// Returns the next import to propose, or `None` if the state is up to date. `state` must
+    /// include the previous import. `at` is the log's time.
     pub fn next_import(&mut self, at: UnixMillis, state: &State) -> Option<Import> {
         let mut trial = state.clone();
         let (mut records, mut withdrawn, mut bytes) = (Vec::new(), Vec::new(), 0);

@@ -1,4 +1,4 @@
-//! Which regions a client should use, nearest first.
+//! Ranks the regions that a client can use by distance.
 
 use std::net::IpAddr;
 
@@ -6,19 +6,19 @@ use flotilla_model::id::Region;
 use flotilla_model::region::{RegionStatus, Regions};
 use ipnet::IpNet;
 
-/// A region that takes clients.
+/// A region that accepts clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Choice<'a> {
-    /// Its name.
+    /// The region's name.
     pub region: &'a Region,
-    /// Where clients reach it.
+    /// The URL to which clients connect.
     pub url: &'a str,
-    /// Round trip from the client's own region, in milliseconds; `u32::MAX` if none was measured.
+    /// RTT from the client's region in milliseconds, or `u32::MAX` if unknown.
     pub distance_ms: u32,
 }
 
-/// The open regions by their distance from a client's own region. That is the region with the longest
-/// network prefix that holds `address`. Without one it is this region, to which DNS has led the caller.
+/// Returns the open regions sorted by RTT from the client's region. That region is found by longest
+/// prefix match on `address`. It defaults to this region, which DNS chose for the client.
 #[must_use]
 pub fn nearest(regions: &Regions, address: Option<IpAddr>) -> Vec<Choice<'_>> {
     let address = address.map(|address| address.to_canonical());

@@ -1,8 +1,7 @@
-//! Participants who are at home here without a session: their client may still come.
+//! Times out orphans: participants whose home is this node but that have no session here.
 //!
-//! They were moved here when their node was lost, or this node (or the whole cluster) started again.
-//! Whoever's client has not resumed anywhere after the time that clients get for it leaves, as if its
-//! signal connection had gone away and not returned. [`Orphans`] is pure; `node/control/orphans.rs` is its driver.
+//! Orphans result from a node loss or a restart. An orphan leaves its room unless its client
+//! resumes within the resume timeout. `node/control/orphans.rs` drives [`Orphans`].
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,18 +13,18 @@ use flotilla_model::participant::Participant;
 /// A participant without a session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Orphan {
-    /// Its room.
+    /// The participant's room.
     pub room: RoomName,
-    /// Who.
+    /// The participant's identity.
     pub identity: Identity,
-    /// Which session.
+    /// The participant's sid.
     pub sid: ParticipantSid,
-    /// The epoch under which it has no session here.
+    /// The participant's epoch when it was found without a session.
     pub epoch: Epoch,
 }
 
 impl Orphan {
-    /// Whether the state still says what it said when the orphan was found.
+    /// Returns whether the participant still has the same sid and epoch, and `node` as its home.
     #[must_use]
     pub fn is_still(&self, state: &State, node: NodeId) -> bool {
         state
@@ -40,7 +39,7 @@ impl Orphan {
     }
 }
 
-/// Who has no session here, and since when.
+/// Tracks how long each local participant has been without a session.
 pub struct Orphans {
     node: NodeId,
     timeout: Duration,
@@ -48,7 +47,7 @@ pub struct Orphans {
 }
 
 impl Orphans {
-    /// None yet; `timeout` is how long clients get to resume.
+    /// Creates an empty tracker. `timeout` is the time that clients have to resume.
     #[must_use]
     pub fn new(node: NodeId, timeout: Duration) -> Self {
         Self {
@@ -58,14 +57,14 @@ impl Orphans {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of orphans.
     #[must_use]
     pub fn count(&self) -> usize {
         self.since.len()
     }
 
-    /// Looks at everybody at home here; those whose time is over. They are named again at each look
-    /// until they have left or have a session.
+    /// Returns the orphans that have timed out. Each tick returns them again until they leave or
+    /// get a session.
     pub fn look(
         &mut self,
         now: Instant,
@@ -83,7 +82,8 @@ impl Orphans {
                     continue;
                 }
                 let key = (room.name.clone(), participant.sid.clone());
-                // A new epoch is a new beginning: the client was told of another node meanwhile.
+                // A new epoch restarts the timeout, because the participant has moved in the
+                // meantime.
                 let begun = match self.since.get(&key) {
                     Some((epoch, begun)) if *epoch == participant.epoch => *begun,
                     _ => now,
@@ -116,7 +116,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
-    fn whoever_is_not_resumed_in_time_is_due() {
+    fn orphan_is_reported_after_the_resume_timeout() {
         let world = World::new();
         let mut orphans = Orphans::new(NodeId(1), TIMEOUT);
         let start = Instant::now();
@@ -126,7 +126,7 @@ mod tests {
         let due = look(TIMEOUT, false);
         assert_eq!(due.len(), 1);
         assert!(due[0].is_still(&world.state, NodeId(1)));
-        // A session in between starts the time anew.
+        // A temporary session restarts the timeout.
         assert_eq!(look(TIMEOUT, true), []);
         assert_eq!(look(TIMEOUT, false), []);
         assert_eq!(look(TIMEOUT * 2, false).len(), 1);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_in_between_lifts_the_sentence() {
+    fn rehome_cancels_the_orphan_timeout() {
         let mut world = World::new();
         let mut orphans = Orphans::new(NodeId(1), TIMEOUT);
         let start = Instant::now();
@@ -147,7 +147,7 @@ mod tests {
             []
         );
         assert_eq!(orphans.count(), 0);
-        // Back here under a newer epoch, it has its full time, and the old sentence stays lifted.
+        // Moving back under a newer epoch starts a full timeout, and the old result stays stale.
         world.rehome(1);
         assert!(!due[0].is_still(&world.state, NodeId(1)));
         assert_eq!(
@@ -156,7 +156,7 @@ mod tests {
         );
         let after = start + TIMEOUT * 2;
         assert_eq!(orphans.look(after, &world.state, |_, _| false).len(), 1);
-        // At another node it is nobody's business here.
+        // A node ignores participants whose home is another node.
         let mut others = Orphans::new(NodeId(2), TIMEOUT);
         assert_eq!(others.look(after, &world.state, |_, _| false), []);
         assert_eq!(others.count(), 0);

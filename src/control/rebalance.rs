@@ -1,9 +1,9 @@
-//! Evens out what nodes of a region serve: one that serves clearly more than its share for a while asks
-//! some of its clients to resume, and a balancer that counts connections leads them to nodes with less,
-//! such as one that has just come.
+//! Balances participants across the nodes of a region.
 //!
-//! Nothing is decided here but whom to ask: a client is served until another node has it, and one that
-//! comes back stays. [`Plan`] is pure; `node/control/rebalance.rs` follows the state.
+//! A node that stays well above the average load asks some clients to resume. A least-connections
+//! load balancer then routes them to less loaded nodes. Each client is served until another node
+//! takes over, and stays if it is routed back. [`Plan`] picks the clients, and
+//! `node/control/rebalance.rs` drives it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,49 +15,51 @@ use tracing::warn;
 
 /// How often loads are compared.
 pub const STEP: Duration = Duration::from_secs(1);
-/// By then a client that was asked is at its new home, or back.
+/// Time after which a client that was asked to move and is still here counts as having stayed.
 const SETTLE: Duration = Duration::from_secs(10);
-/// Nobody is asked more often than this. A node whose clients all come back pauses as long.
+/// Minimum interval between move requests to one client. Rebalancing also pauses this long if most
+/// clients return.
 const AGAIN: Duration = Duration::from_secs(600);
-/// What a node may serve above its share, in parts of it and in participants.
+/// Tolerated load above the average, as a fraction. `TOLERANCE_MIN` is the minimum in participants.
 const TOLERANCE: f64 = 0.2;
 const TOLERANCE_MIN: f64 = 2.0;
-/// So many outcomes say whether the balancer leads clients elsewhere. Before it is known, no more are
-/// asked.
+/// Number of trial moves that test whether the load balancer routes clients to other nodes. Further
+/// moves wait for the result.
 const TRIALS: u32 = 8;
 
-/// A client to be asked.
+/// A participant selected to move to another node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Chosen {
-    /// Its room.
+    /// The participant's room.
     pub room: RoomName,
-    /// Who.
+    /// The participant's identity.
     pub identity: Identity,
-    /// Its session.
+    /// The participant's sid.
     pub sid: ParticipantSid,
 }
 
-/// Whom to ask, and when.
+/// Schedules the participant moves that rebalance this node.
 pub struct Plan {
     node: NodeId,
-    /// Asked per second; 0: nobody ever.
+    /// Maximum moves per second. 0 disables rebalancing.
     per_second: u32,
-    /// How long a node must have had too much.
+    /// How long the node must be overloaded before moves start.
     after: Duration,
     uneven_since: Option<Instant>,
-    /// Who was asked, and when.
+    /// Time of the last move request to each participant.
     asked: BTreeMap<ParticipantSid, Instant>,
-    /// Those of them whose outcome is not known yet.
+    /// Requested moves whose outcome is not known yet.
     moving: BTreeMap<Chosen, Instant>,
     moved: u32,
     stayed: u32,
-    /// Clients that were asked do go elsewhere.
+    /// Whether at least half of the last trial moves reached another node.
     is_proven: bool,
     paused_until: Option<Instant>,
 }
 
 impl Plan {
-    /// A plan for this node.
+    /// Creates a plan that moves up to `per_second` participants per second once an overload has
+    /// lasted for `after`.
     #[must_use]
     pub fn new(node: NodeId, per_second: u32, after: Duration) -> Self {
         Self {
@@ -74,13 +76,13 @@ impl Plan {
         }
     }
 
-    /// Whom to ask now. To be called about once a second.
+    /// Returns the participants to move now. Call it about once per second.
     pub fn pick(&mut self, now: Instant, state: &State) -> Vec<Chosen> {
         if self.per_second == 0 {
             return Vec::new();
         }
         self.settle(now, state);
-        // Once it has begun, it goes on until nothing is left to even out.
+        // Once started, rebalancing continues until the load is down to the average.
         let has_begun = |since: Instant| now.saturating_duration_since(since) >= self.after;
         let Some(surplus) = self.surplus(state, self.uneven_since.is_some_and(has_begun)) else {
             self.uneven_since = None;
@@ -120,8 +122,8 @@ impl Plan {
         chosen
     }
 
-    /// Whether clients that were asked went elsewhere. If they do not, asking more of them only costs
-    /// them a resume.
+    /// Counts the outcomes of requested moves. Pauses if most clients returned, because further
+    /// resumes would be useless.
     fn settle(&mut self, now: Instant, state: &State) {
         self.asked
             .retain(|_, at| now.saturating_duration_since(*at) < AGAIN);
@@ -146,7 +148,7 @@ impl Plan {
             warn!(
                 moved = self.moved,
                 stayed = self.stayed,
-                "clients that were asked to go elsewhere came back: the balancer does not lead them to \
+                "rebalancing paused: the load balancer does not route resuming clients to \
                  nodes with fewer connections"
             );
             self.paused_until = Some(now + AGAIN);
@@ -154,7 +156,8 @@ impl Plan {
         (self.moved, self.stayed) = (0, 0);
     }
 
-    /// How many participants this node serves above its share, if that is too many.
+    /// Returns the number of participants above the regional average, if the load exceeds the
+    /// tolerance.
     fn surplus(&self, state: &State, has_begun: bool) -> Option<usize> {
         let own = state.nodes.get(&self.node)?;
         let nodes: BTreeSet<NodeId> = state
@@ -192,7 +195,7 @@ mod tests {
 
     const AFTER: Duration = Duration::from_secs(30);
 
-    /// So many participants at node 1, none at node 2.
+    /// Returns a state with `count` participants on node 1 and none on node 2.
     fn crowd(count: u32) -> World {
         let mut world = World::new();
         for number in 1..count {
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_them_go_to_the_second_node() {
+    fn half_of_the_participants_move_to_an_empty_second_node() {
         let mut world = crowd(40);
         let mut plan = Plan::new(NodeId(1), 6, AFTER);
         let mut idle = Plan::new(NodeId(2), 6, AFTER);
@@ -238,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_little_more_than_its_share_is_left_alone() {
+    fn imbalance_within_the_tolerance_causes_no_moves() {
         let mut world = crowd(20);
         let chosen: Vec<_> =
             Plan::new(NodeId(1), 9, Duration::ZERO).pick(Instant::now(), &world.state);
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_come_back_are_not_asked_again_and_nobody_else_is() {
+    fn rebalancing_pauses_when_clients_return_to_the_same_node() {
         let world = crowd(100);
         let mut plan = Plan::new(NodeId(1), 5, Duration::ZERO);
         let start = Instant::now();
@@ -262,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_asked_if_it_is_off_or_there_is_no_other_node() {
+    fn no_moves_when_disabled_or_without_another_serving_node() {
         let mut world = crowd(100);
         let now = Instant::now();
         let mut off = Plan::new(NodeId(1), 0, Duration::ZERO);

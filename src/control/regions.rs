@@ -1,8 +1,8 @@
-//! What the leader of a region decides about regions: silence, the verdict, return and eviction.
+//! Failure detection between regions, run by each region's leader.
 //!
-//! Each leader reports which regions it does not hear, and reports travel with the exports. A region
-//! is lost when a majority of all regions reports it. No call waits for that verdict: it only tells
-//! where new clients should go. `node/control/regions.rs` runs this.
+//! Each leader exports a report that lists the silent regions. A region is declared lost when a
+//! majority of all regions lists it. That status only directs new clients; running calls do not
+//! wait for it. `node/control/regions.rs` is the driver.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,38 +11,39 @@ use flotilla_model::State;
 use flotilla_model::id::Region;
 use flotilla_model::region::{RegionCommand, RegionStatus, Regions, Report};
 
-/// How long the participants of a silent region have to come back in another one.
+/// Time for a silent region's participants to resume in another region before they are evicted.
 pub const GRACE: Duration = Duration::from_secs(60);
-/// A longer time between two looks means that this process was stopped. It is not counted as silence.
+/// A longer gap between ticks means that this process was paused. The gap does not count as
+/// silence.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Least time between two changes of reported round trips.
+/// Minimum interval between updates of the reported RTTs.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What a leader has measured.
+/// A leader's measurements of the other regions.
 #[derive(Clone, Debug, Default)]
 pub struct Observations {
     /// When each region's feed last delivered a batch to this leader.
     pub heard: BTreeMap<Region, Instant>,
-    /// The shortest present round trip to each region.
+    /// The lowest current RTT to each region.
     pub round_trips: BTreeMap<Region, Duration>,
 }
 
-/// The decisions of one leader.
+/// Detects the loss and recovery of regions.
 #[derive(Debug)]
 pub struct RegionJudge {
     detection: Duration,
     /// URL and networks of this region.
     profile: Report,
-    /// Since when this leader has listened to each region without a pause.
+    /// Start of this leader's uninterrupted monitoring of each region.
     listening: BTreeMap<Region, Instant>,
     looked: Instant,
     round_trips_at: Instant,
-    /// Since when this lost region is in contact again.
+    /// When this region regained contact after it was declared lost.
     back_since: Option<Instant>,
 }
 
 impl RegionJudge {
-    /// For a node that leads from now on. A region is silent after `detection` without a batch.
+    /// Creates the detector of a new leader. A region is silent after `detection` without a batch.
     #[must_use]
     pub fn new(now: Instant, detection: Duration, profile: Report) -> Self {
         Self {
@@ -55,7 +56,7 @@ impl RegionJudge {
         }
     }
 
-    /// What to propose now. To be called several times a second.
+    /// Returns the commands to propose. Call it several times per second.
     pub fn look(&mut self, now: Instant, state: &State, seen: &Observations) -> Vec<RegionCommand> {
         let regions = &state.regions;
         let Some(own) = regions.own_name() else {
@@ -75,7 +76,7 @@ impl RegionJudge {
             let listening = *self.listening.entry(name.clone()).or_insert(now);
             let heard = seen.heard.get(name).filter(|heard| **heard >= listening);
             let silence = now.saturating_duration_since(*heard.unwrap_or(&listening));
-            // A new leader begins with what the last one knew.
+            // A new leader keeps the previous leader's silent regions until a batch arrives.
             if silence >= self.detection || heard.is_none() && regions.is_silent(name) {
                 report.silent.insert(name.clone());
             }
@@ -98,7 +99,7 @@ impl RegionJudge {
         own: &Region,
         seen: &Observations,
     ) -> Vec<RegionCommand> {
-        // The report of a region that is not heard may be old.
+        // Ignore the reports of silent regions, which may be stale.
         let is_heard = |name: &Region| {
             let heard = seen.heard.get(name);
             name == own
@@ -142,7 +143,7 @@ impl RegionJudge {
         changes.collect()
     }
 
-    /// The reported round trips, with those that are new or have clearly changed.
+    /// Returns the RTTs to report, updating only new or significantly changed values.
     fn round_trips(
         &mut self,
         now: Instant,

@@ -1,7 +1,8 @@
-//! Which of a receiver's events to post next: in order within a room, several rooms at once, and later after a failure.
+//! Schedules webhook delivery to one receiver: ordered per room, concurrent across rooms, with
+//! backoff after failures.
 //!
-//! `node::control::webhooks` feeds it the receiver's queue in the log and the outcomes of its posts.
-//! It is in the leader's memory only. A new leader begins again with what is not confirmed.
+//! `node::control::webhooks` supplies the replicated queue and the request outcomes. The schedule
+//! exists only in the leader's memory. A new leader resends all unconfirmed events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,23 +12,24 @@ use flotilla_model::id::RoomName;
 use flotilla_model::map::Map;
 use flotilla_model::webhook::QueuedEvent;
 
-/// Posts under way to one receiver.
+/// Maximum number of requests in flight to one receiver.
 const POSTS_MAX: usize = 16;
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
-/// Also the longest `Retry-After` that is obeyed.
+/// Maximum retry backoff. It also caps `Retry-After`.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// After this many failures in a row the receiver counts as down, and gets one post per [`PROBE_INTERVAL`].
 const DOWN_AFTER: usize = 16;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether to try again after an HTTP status that is no success. A receiver that refuses the event itself
-/// would block its room. Proxies answer 401, 403 and 404 while a receiver is being repaired.
+/// Returns whether an HTTP error status is retried. Most 4xx statuses are not, because the event
+/// would block its room. Proxies may return 401, 403 or 404 during an outage.
 #[must_use]
 pub const fn is_temporary(status: u16) -> bool {
     status / 100 != 4 || matches!(status, 401 | 403..=405 | 408 | 425 | 429)
 }
 
-/// A room is ready, is waiting, or has one post under way.
+/// The delivery schedule of one webhook receiver. Each room is ready, in backoff, or has one
+/// request in flight.
 #[derive(Default)]
 pub struct Delivery {
     events: Map<u64, Arc<QueuedEvent>>,
@@ -47,10 +49,10 @@ struct RoomQueue {
 }
 
 impl Delivery {
-    /// Takes the receiver's queue as the log has it now.
+    /// Synchronizes the schedule with the receiver's replicated queue.
     pub fn handle_queue(&mut self, events: &Map<u64, Arc<QueuedEvent>>) {
         let before = std::mem::replace(&mut self.events, events.clone());
-        // A number always names the same event.
+        // Queued events are immutable, so comparing their numbers is enough.
         for (number, old, new) in before.changes(events, |_, _| true) {
             if let Some(new) = new {
                 let queue = self.rooms.entry(new.room.clone()).or_insert_with(|| {
@@ -64,7 +66,7 @@ impl Delivery {
         }
     }
 
-    /// An event to post, with its number.
+    /// Returns the next event to post, with its sequence number.
     pub fn poll(&mut self, now: Instant) -> Option<(u64, Arc<QueuedEvent>)> {
         while self.waiting.first().is_some_and(|(at, _)| *at <= now) {
             let (_, room) = self.waiting.pop_first()?;
@@ -83,7 +85,7 @@ impl Delivery {
         None
     }
 
-    /// An event is delivered or given up.
+    /// Records that an event was delivered or abandoned.
     pub fn handle_done(&mut self, room: RoomName, number: u64) {
         (self.posts, self.failures, self.probe_at) = (self.posts - 1, 0, None);
         let queue = self.rooms.entry(room.clone()).or_default();
@@ -92,7 +94,8 @@ impl Delivery {
         self.make_ready(room);
     }
 
-    /// A post has failed. `retry_after` is the receiver's wish.
+    /// Schedules a retry after a failed request. `retry_after` is the response's `Retry-After`
+    /// value.
     pub fn handle_failure(&mut self, now: Instant, room: RoomName, retry_after: Duration) {
         (self.posts, self.failures) = (self.posts - 1, self.failures + 1);
         let queue = self.rooms.entry(room.clone()).or_default();
@@ -139,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    /// Event `n` is of room `n % rooms`.
+    /// Queues `events` events. Event `n` belongs to room `n % rooms`.
     fn delivery(events: u64, rooms: u64) -> Delivery {
         let event = |number| {
             let room = RoomSummary {
@@ -157,7 +160,8 @@ mod tests {
         delivery
     }
 
-    /// Returns the delivered events in order, the failed posts, and the seconds until nothing was left.
+    /// Returns the delivered events in order, the number of failed requests, and the elapsed
+    /// seconds.
     fn run(mut delivery: Delivery, accepts: impl Fn(u64, u64) -> bool) -> (Vec<u64>, usize, u64) {
         let start = Instant::now();
         let (mut now, mut delivered, mut failed) = (start, Vec::new(), 0);

@@ -186,7 +186,8 @@ fn a_client_that_is_to_resume_may_leave(address: &str, url: &str) -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn signalling_port_handles_large_tokens_compression_cors_and_publish_only_joins() -> Result<()> {
+async fn signalling_port_handles_large_tokens_compression_cors_and_publish_only_joins() -> Result<()>
+{
     let mut cluster = Cluster::start(1)?;
     let address = cluster.node(1).client_address().to_owned();
     let url = cluster.node(1).url.clone();

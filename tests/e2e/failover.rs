@@ -61,9 +61,11 @@ async fn lose(cluster: &mut Cluster, victim: u64, what: &str) -> Result<()> {
     // A successful join proves that the cluster still commits writes.
     let joined = connect(cluster, others[1], &format!("new-{what}")).await?;
     let joined_after = killed.elapsed();
-    wait(PATIENCE, "the lost node's participants have new homes", || {
-        Ok(takeovers(cluster, &others)?.len() > known)
-    })?;
+    wait(
+        PATIENCE,
+        "the lost node's participants have new homes",
+        || Ok(takeovers(cluster, &others)?.len() > known),
+    )?;
     let all = takeovers(cluster, &others)?;
     let takeover = &all[known];
     let at = |key: &str| {
@@ -169,9 +171,11 @@ async fn frozen_node_is_taken_over_and_serves_again_after_sigcont() -> Result<()
 
     let stopped_ms = now_ms();
     cluster.node(victim).freeze()?;
-    wait(PATIENCE, "the frozen node's participants have new homes", || {
-        Ok(!takeovers(&cluster, &others)?.is_empty())
-    })?;
+    wait(
+        PATIENCE,
+        "the frozen node's participants have new homes",
+        || Ok(!takeovers(&cluster, &others)?.is_empty()),
+    )?;
     let all = takeovers(&cluster, &others)?;
     let takeover = &all[0];
     eprintln!(
@@ -192,7 +196,10 @@ async fn frozen_node_is_taken_over_and_serves_again_after_sigcont() -> Result<()
     cluster.node(victim).thaw()?;
     await_all_serving(&cluster)?;
     let log = cluster.node(victim).log();
-    ensure!(log.contains("the lease has lapsed"), "the node did not fence itself");
+    ensure!(
+        log.contains("the lease has lapsed"),
+        "the node did not fence itself"
+    );
     drop(frozen);
     witness.leave().await;
     cluster.stop()

@@ -123,7 +123,10 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
         cluster.node(dying).kill()?;
         let span = Duration::from_secs(3);
         let (down, up) = tokio::join!(hear(&mut alice, killed, span), hear(&mut bob, killed, span));
-        let (down, up) = (down.context("media to alice")?, up.context("media from alice")?);
+        let (down, up) = (
+            down.context("media to alice")?,
+            up.context("media from alice")?,
+        );
         eprintln!(
             "round {round}: to the dead node's client {:?}, from it {:?}",
             gap(&down, killed),

@@ -283,7 +283,8 @@ fn one_cut(
 }
 
 fn start_child(data: &Path, seed: u64, broken: bool) -> anyhow::Result<Child> {
-    let mut command = Command::new(std::env::current_exe().context("cannot locate this executable")?);
+    let mut command =
+        Command::new(std::env::current_exe().context("cannot locate this executable")?);
     command.arg("child").arg(data).arg(seed.to_string());
     if broken {
         command.arg("--no-fdatasync");

@@ -1,4 +1,4 @@
-//! Decisions about ways round cut links.
+//! Tests of detours around failed links.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn peers(silent_ms: &[(u64, u64)]) -> BTreeMap<NodeId, Peer> {
 const NODE: NodeId = NodeId(2);
 const VIA: NodeId = NodeId(3);
 
-/// Node 2 is cut off, node 3 carries packets and connections.
+/// Returns a state in which packets and connections to node 2 are detoured through node 3.
 fn gone_round(now: Instant) -> Detours {
     let mut detours = Detours::new(BOUND);
     let asked = detours.look(now, &peers(&[(2, 300), (3, 50)]));
@@ -33,7 +33,7 @@ fn gone_round(now: Instant) -> Detours {
 }
 
 #[test]
-fn packets_go_round_first_and_connections_once_the_node_is_unreachable() {
+fn packets_are_detoured_before_connections() {
     let now = Instant::now();
     let mut detours = Detours::new(BOUND);
     assert!(detours.look(now, &peers(&[(2, 290), (3, 290)])).is_empty());
@@ -42,11 +42,11 @@ fn packets_go_round_first_and_connections_once_the_node_is_unreachable() {
 }
 
 #[test]
-fn the_direct_way_is_used_again_when_it_has_been_well_for_a_while() {
+fn direct_link_is_restored_after_a_stable_period() {
     let mut now = Instant::now();
     let mut detours = gone_round(now);
     for _ in 0..2 {
-        // A sign of life, and silence again.
+        // The link flaps: one ping arrives, then it is silent again.
         assert!(detours.look(now, &peers(&[(2, 0), (3, 50)])).is_empty());
         now += WELL_FOR / 2;
         let steps = detours.look(now, &peers(&[(2, 260), (3, 50)]));
@@ -64,7 +64,7 @@ fn the_direct_way_is_used_again_when_it_has_been_well_for_a_while() {
 }
 
 #[test]
-fn nobody_is_sent_by_who_does_not_hear_the_node_either() {
+fn failed_indirect_ping_sets_no_detour_and_is_retried() {
     let now = Instant::now();
     let mut detours = Detours::new(BOUND);
     let cut_off = peers(&[(2, 300), (3, 50)]);
@@ -77,7 +77,7 @@ fn nobody_is_sent_by_who_does_not_hear_the_node_either() {
 }
 
 #[test]
-fn a_node_on_the_way_that_loses_the_other_is_replaced_or_left() {
+fn next_hop_that_loses_the_target_is_replaced_or_removed() {
     let now = Instant::now();
     let mut detours = gone_round(now);
     let all = peers(&[(2, 900), (3, 50), (4, 50)]);
@@ -103,7 +103,7 @@ fn a_node_on_the_way_that_loses_the_other_is_replaced_or_left() {
 }
 
 #[test]
-fn a_node_on_the_way_that_falls_silent_is_not_waited_for() {
+fn silent_next_hop_triggers_an_immediate_indirect_ping() {
     let now = Instant::now();
     let mut detours = gone_round(now);
     let steps = detours.look(now, &peers(&[(2, 900), (3, 350), (4, 50)]));
@@ -115,7 +115,7 @@ fn a_node_on_the_way_that_falls_silent_is_not_waited_for() {
 }
 
 #[test]
-fn carriers_are_sorted_by_rtt() {
+fn next_hop_candidates_are_sorted_by_rtt() {
     let mut all = peers(&[(2, 900), (4, 50), (5, 50)]);
     all.get_mut(&NodeId(4)).expect("there").round_trip = Duration::from_millis(9);
     let found = carriers(&all, NODE, Duration::from_millis(300));
@@ -123,7 +123,7 @@ fn carriers_are_sorted_by_rtt() {
 }
 
 #[test]
-fn a_dead_or_removed_node_is_not_looked_for() {
+fn crashed_or_removed_node_gets_no_detour() {
     let now = Instant::now();
     let mut detours = Detours::new(BOUND);
     let mut dead = peers(&[(2, 900), (3, 50)]);

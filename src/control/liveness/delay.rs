@@ -1,20 +1,20 @@
-//! How late this process itself is run: time in which others seemed silent because nobody listened.
+//! Tracks this process's scheduling delays, so that they do not count as other nodes' silence.
 //!
-//! A machine that is short of processors, or stopped altogether, runs a watcher late; what arrived
-//! meanwhile is read late, too. [`super::table::SignBook`] keeps the record, failure detection feeds it, and
-//! silence is counted without it.
+//! A CPU-starved or paused process runs its timers late and also reads pings late. The failure
+//! detector reports its ticks to [`super::table::SignBook`], which subtracts the delays from each
+//! node's silence.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Lateness that any timer has; more counts as a delay.
+/// Normal timer jitter. A tick that is later than this counts as a delay.
 const SLACK: Duration = Duration::from_millis(10);
-/// Delays kept. With the expected interval of tens of milliseconds that is several seconds of a
-/// machine that is late every time; the oldest go first.
+/// Maximum number of recorded delays, enough for several seconds of late ticks. The oldest is
+/// dropped first.
 const KEPT_MAX: usize = 256;
-/// For so long a delay casts doubt on the others' punctuality.
+/// How long a local delay extends the failure timeout.
 const DOUBT: Duration = Duration::from_secs(3);
-/// A shorter delay casts none: every machine has them.
+/// Shortest local delay that extends the failure timeout.
 const DOUBT_MIN: Duration = Duration::from_millis(100);
 
 /// The record of this process's delays.
@@ -25,7 +25,7 @@ pub(super) struct Delays {
 }
 
 impl Delays {
-    /// A watcher that should look every `expected` looks at `now`.
+    /// Records a tick at `now` of a timer with period `expected`.
     pub(super) fn look(&mut self, now: Instant, expected: Duration) {
         let before = self.looked.replace(now);
         let Some(before) = before else {
@@ -41,7 +41,7 @@ impl Delays {
         self.late.push_back((now, late));
     }
 
-    /// The delays noticed after `at`, none of them counted from before it.
+    /// Returns the total delay since `at`.
     pub(super) fn since(&self, at: Instant) -> Duration {
         self.late
             .iter()
@@ -60,9 +60,8 @@ impl Delays {
             .map(|(_, late)| *late)
     }
 
-    /// How much longer than usual others may be silent, since this process was late itself a moment ago.
-    /// Processes that share a machine, or machines that share a host, are starved together and get
-    /// their turns one after the other: who wakes up first must not condemn who wakes up last.
+    /// Returns the extension of the failure timeout after a recent local delay. Nodes on one host
+    /// are starved together, and the first to recover must not declare the others lost.
     pub(super) fn allowance(&self, now: Instant) -> Duration {
         let longest = self.recent(now).max().unwrap_or_default();
         if longest < DOUBT_MIN {
@@ -84,18 +83,18 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_process_blames_nobody() {
+    fn local_pause_does_not_count_as_peer_silence() {
         let start = Instant::now();
         let mut delays = Delays::default();
         delays.look(start, LOOK);
         delays.look(start + ms(25), LOOK);
-        // Heard just before ten seconds in which nothing ran.
+        // The last ping arrives just before a ten-second pause.
         let heard = start + ms(30);
         let awake = start + ms(10_000);
         delays.look(awake, LOOK);
         let silence = (awake - heard) - delays.since(heard);
         assert!(silence <= ms(25), "{silence:?}");
-        // From here on silence counts again.
+        // Silence counts again after the pause.
         let later = awake + ms(400);
         for step in 1..=16 {
             delays.look(awake + LOOK * step, LOOK);
@@ -105,10 +104,10 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_machine_is_given_what_it_was_late() {
+    fn delays_of_late_ticks_add_up() {
         let start = Instant::now();
         let mut delays = Delays::default();
-        // Every look comes 75 ms late: three quarters of the time do not count.
+        // Every tick is 75 ms late, so three quarters of the time count as local delay.
         for step in 0..=10 {
             delays.look(start + ms(100) * step, LOOK);
         }
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_any_timer_is_late_does_not_count() {
+    fn timer_jitter_does_not_count_as_delay() {
         let start = Instant::now();
         let mut delays = Delays::default();
         for step in 0..=100 {
@@ -127,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_late_itself_gives_others_time() {
+    fn recent_local_delay_extends_the_failure_timeout() {
         let start = Instant::now();
         let mut delays = Delays::default();
         delays.look(start, LOOK);
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_is_bounded() {
+    fn delay_history_is_bounded() {
         let start = Instant::now();
         let mut delays = Delays::default();
         for step in 0..10_000 {

@@ -1,13 +1,13 @@
-//! Whom to suspect, whom to ask, whom to condemn and when to stand for election: pure decisions over
-//! signs of life.
+//! The failure detector: suspects silent nodes, declares them lost and starts early elections.
 //!
 //! ```text
-//! View ─ Judge::look ─ Ask ─ (witnesses) ─ Judge::judge ─┬─ Condemn   (leader)
-//!                                                        ├─ Campaign  (the leader is gone)
-//!                                                        └─ Pause
+//! View ─ tick ─ IndirectPing ─ (witnesses) ─ decide ─┬─ DeclareLost  (on the leader)
+//!                                                    ├─ Campaign     (the leader crashed)
+//!                                                    └─ Pause
 //! ```
-//! `node/control/detector.rs` carries the steps out. The leader judges every node, the others only the leader, and
-//! only whether its process is gone: silence of a leader is what elections by timeout are for.
+//!
+//! `node/control/detector.rs` performs the steps. The leader monitors every node. Followers only
+//! check whether the leader has crashed, because Raft's election timeout handles a silent leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,82 +20,81 @@ use super::quorum::{Case, Impression, place_in_line};
 use super::table::{Sign, SignBook};
 use crate::drain::has_successor;
 
-/// Pause before a node is asked about again.
+/// Delay before the next indirect ping for the same suspect.
 pub const ASK_AGAIN: Duration = Duration::from_millis(50);
-/// How long witnesses may take to find out whether a process is gone.
+/// Timeout for witnesses to confirm that a process has exited.
 const GONE_WITHIN: Duration = Duration::from_millis(150);
-/// How long each voter in line waits for the one before it to be elected. An election takes two
-/// writes and a round trip.
+/// Delay between the campaigns of successive voters. An election takes two disk writes and one RTT.
 const STAGGER: Duration = Duration::from_millis(80);
 
-/// Failure detection's settings.
+/// Timeouts of the failure detector.
 #[derive(Clone, Copy, Debug)]
 pub struct FailureConfig {
-    /// Silence that makes a node unreachable.
+    /// Failure timeout: a node that is silent this long is unreachable.
     pub bound: Duration,
-    /// How long a node may be unwell, or out of the leader's reach alone.
+    /// How long a node may be unhealthy, or unreachable from only the leader, before it is declared
+    /// lost.
     pub patience: Duration,
 }
 
-/// What a node knows of its cluster at a moment.
+/// One node's current view of its cluster.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
-    /// The moment.
+    /// The current time.
     pub now: Instant,
-    /// Who leads, as far as it is known.
+    /// The Raft leader, if known.
     pub leader: Option<NodeId>,
     /// The group's voters.
     pub voters: &'a BTreeSet<NodeId>,
     /// The newest state applied here.
     pub state: &'a State,
-    /// Signs of life.
+    /// The liveness of the other nodes.
     pub signs: &'a SignBook,
 }
 
-/// Something to do.
+/// An action for the failure detector's driver.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Ask the case's witnesses; [`Judge::judge`] takes what they find.
+    /// Ping the suspect through the witnesses, and pass their results to [`Judge::judge`].
     Ask {
-        /// The case.
+        /// The suspicion to confirm.
         case: Case,
-        /// How long they may take.
+        /// Timeout for the witnesses' responses.
         within: Duration,
     },
-    /// Propose that a node is lost; [`Judge::settled`] once that is decided.
+    /// Propose that a node is lost. Call [`Judge::settled`] when the proposal completes.
     Condemn {
-        /// Who.
+        /// The node to declare lost.
         suspect: NodeId,
-        /// Which stint of it.
+        /// The liveness epoch in which the node was suspected.
         stint: Stint,
-        /// Why.
+        /// The cause of the loss.
         cause: LossCause,
-        /// When it was last heard.
+        /// When the node's last message arrived.
         heard: Instant,
     },
-    /// Let a suspect alone for [`ASK_AGAIN`], then [`Judge::settled`].
+    /// Wait for [`ASK_AGAIN`], then call [`Judge::settled`] for this suspect.
     Pause(NodeId),
-    /// Stand for election in place of this leader.
+    /// Start an election to replace this crashed leader.
     Campaign(NodeId),
 }
 
-/// One node's judgement.
+/// Decides when other nodes are lost.
 pub struct Judge {
     node: NodeId,
     config: FailureConfig,
-    /// Suspects that others are being asked about, that a verdict is on its way for, or that are to
-    /// be let alone for a moment.
+    /// Suspects with an indirect ping, a proposal or a pause in progress.
     busy: BTreeSet<NodeId>,
-    /// The leader whose place this node is about to stand for, and when.
+    /// The crashed leader, and the time at which this node will campaign to replace it.
     standing: Option<(NodeId, Instant)>,
-    /// Stints of nodes that were not lost when this was looked at last.
+    /// Liveness epochs of the nodes that were not lost at the last tick.
     serving: BTreeMap<NodeId, Stint>,
-    /// When nodes came back into service, as seen here: silence before that counts no more.
+    /// When each node's current liveness epoch was first seen. Earlier silence is ignored.
     back: BTreeMap<NodeId, Instant>,
 }
 
 impl Judge {
-    /// Suspects nobody yet.
+    /// Creates a detector with no suspects.
     #[must_use]
     pub const fn new(node: NodeId, config: FailureConfig) -> Self {
         Self {
@@ -108,7 +107,7 @@ impl Judge {
         }
     }
 
-    /// To be called every few tens of milliseconds.
+    /// Checks all nodes and returns the steps to perform. Call it every few tens of milliseconds.
     pub fn look(&mut self, view: &View<'_>) -> Vec<Step> {
         let mut steps = Vec::new();
         self.notice_returns(view);
@@ -118,7 +117,8 @@ impl Judge {
         steps
     }
 
-    /// Notes who has begun another stint: it lives, although nothing else of it may have come here yet.
+    /// Records new liveness epochs. A new epoch proves that a node is alive before its pings
+    /// arrive.
     fn notice_returns(&mut self, view: &View<'_>) {
         let nodes = view.state.nodes.iter();
         let serving: BTreeMap<NodeId, Stint> = nodes
@@ -134,12 +134,12 @@ impl Judge {
         self.serving = serving;
     }
 
-    /// A verdict is decided, or a pause is over.
+    /// Allows `suspect` to be checked again after its proposal or pause has completed.
     pub fn settled(&mut self, suspect: NodeId) {
         self.busy.remove(&suspect);
     }
 
-    /// Silence that makes a node unreachable at present.
+    /// Returns the failure timeout, extended after recent local delays.
     fn bound(&self, view: &View<'_>) -> Duration {
         let patient = self.config.bound + view.signs.allowance(view.now);
         patient.min(self.config.patience.max(self.config.bound))
@@ -153,8 +153,8 @@ impl Judge {
         if let Some(back) = self.back.get(&node) {
             silence = silence.min(view.now.saturating_duration_since(*back));
         }
-        // One bad link condemns nobody as long as there is a way round it; and what comes that way shows that a
-        // node lives, whatever witnesses found a moment ago.
+        // A single failed link must not cause a loss while a detour works. Detoured traffic proves
+        // liveness and overrides earlier witness results.
         let patience = self.config.patience;
         if let Some(at) = sign.reached {
             let since = view.now.saturating_duration_since(at);
@@ -171,7 +171,7 @@ impl Judge {
         }
     }
 
-    /// Asks the other voters about everybody who gives reason to.
+    /// Starts an indirect ping for each new suspect.
     fn suspect(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
         let leads = view.leader == Some(self.node);
         for (suspect, sign) in view.signs.all() {
@@ -181,7 +181,7 @@ impl Judge {
             let impression = self.impression(view, *suspect, sign);
             let concerns = match impression {
                 Impression::Lives => false,
-                // Whoever answers under another boot is about to write its record itself.
+                // A node with a new boot id has restarted and will update its own record.
                 _ if leads => {
                     sign.boot.is_none_or(|boot| boot == record.boot)
                         && is_loss(view.state, *suspect)
@@ -210,9 +210,8 @@ impl Judge {
         }
     }
 
-    /// Hands over the people of nodes that have been unwell for long and say so still: for those that are
-    /// silent, silence counts. If most are unwell, the cause is not the nodes, and nobody is better off
-    /// elsewhere.
+    /// Declares nodes lost that keep reporting a health fault. Does nothing if at least half are
+    /// unhealthy, because the cause is then shared and a takeover would not help.
     fn relieve(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
         if view.leader != Some(self.node) {
             return;
@@ -249,7 +248,7 @@ impl Judge {
         }
     }
 
-    /// Decides by what the witnesses said and by how things look now.
+    /// Decides on a suspect from the witnesses' results and the current view.
     pub fn judge(&mut self, view: &View<'_>, mut case: Case) -> Vec<Step> {
         let suspect = case.suspect;
         self.notice_returns(view);
@@ -290,7 +289,7 @@ impl Judge {
         }
     }
 
-    /// Stands for election when it is this node's turn and the leader is gone still.
+    /// Starts the scheduled election if it is due and the leader is still down.
     fn stand(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
         let Some((leader, at)) = self.standing else {
             return;
@@ -305,7 +304,7 @@ impl Judge {
     }
 }
 
-/// Whether anything would be gained by a verdict on a node.
+/// Returns whether declaring the node lost would change the state.
 fn is_loss(state: &State, node: NodeId) -> bool {
     let serves = || {
         let mut rooms = state.rooms.values();

@@ -1,6 +1,7 @@
-//! What becomes of this node's lease at each look: pure decisions over signs of life and the log.
+//! Decides when this node renews its lease, fences itself and recovers.
 //!
-//! `node/control/fence.rs` calls [`Guard::look`] every few tens of milliseconds and carries out what it says.
+//! `node/control/fence.rs` calls [`Guard::look`] every few tens of milliseconds and performs the
+//! returned action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,82 +14,83 @@ use super::detector::View;
 use super::lease::{Contact, Keeper, Lease, Step, contact};
 use super::table::Ailment;
 
-/// How long a node that was handed over because it was unwell must have been well before it serves
+/// How long a node that was declared lost for a health fault must be healthy before it serves
 /// again.
 const WELL_FOR: Duration = Duration::from_secs(10);
 
-/// A node whose lease has been over for so long keeps its clients no longer: whoever can take its participants
-/// has done so.
+/// Time after lease expiry at which clients are asked to resume elsewhere. Any possible takeover
+/// has happened by then.
 pub const AWAY_AFTER: Duration = Duration::from_secs(3);
-/// Clients that stay all the same are asked once more after this time.
+/// Delay before the remaining clients are asked a second time to resume elsewhere.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// Who is guarded, and the bounds.
+/// The node's identity and fencing timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct GuardConfig {
     /// This node.
     pub node: NodeId,
-    /// This start of its process.
+    /// This process's boot id.
     pub boot: BootId,
-    /// Silence after which others may condemn this node.
+    /// Failure timeout: the silence after which other nodes may declare this node lost.
     pub bound: Duration,
-    /// How long it may be unwell, or out of the leader's reach, before others may.
+    /// How long this node may be unhealthy, or cut off from the leader, before it may be declared
+    /// lost.
     pub lost_after: Duration,
 }
 
-/// What is to be done.
+/// An action for the fence's driver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Deed {
-    /// Nothing.
+    /// No action is needed.
     None,
-    /// The lease has just ended, for this reason.
+    /// The lease has just expired for this reason.
     Lapsed(&'static str),
-    /// The log is to be read, and [`way_back`] followed; then [`Guard::returned`].
+    /// Perform a linearizable read, follow [`way_back`], then call [`Guard::returned`].
     Read,
-    /// The lease has just ended for the first reason, and the log is to be read.
+    /// The lease has just expired for this reason, and recovery can start as for [`Self::Read`].
     LapsedAndRead(&'static str),
-    /// Clients are to be asked to resume elsewhere: they reach this node, and it has nothing of others for them.
+    /// Ask clients to resume elsewhere, because this node is still fenced.
     SendAway,
 }
 
-/// What a lapsed node does once it has read the log.
+/// The next step of a node with an expired lease, after a linearizable read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WayBack {
-    /// It serves again as soon as sessions that belong elsewhere have ended.
+    /// Serve again after ending the sessions that moved to other nodes.
     Serve,
-    /// Others took it for lost: it writes its record anew first.
+    /// Register again first, because the node was declared lost.
     Register,
-    /// It serves nobody: not registered yet, another start of it is, or it is being stopped.
+    /// Do not serve: the node is unregistered, registered with another boot id, or shutting down.
     Wait,
 }
 
-/// What the log says about the way back of a node's start; `is_open`: it takes participants.
+/// Returns how a node recovers from an expired lease. `is_open` is whether it accepts participants.
 #[must_use]
 pub fn way_back(state: &State, node: NodeId, boot: BootId, is_open: bool) -> WayBack {
     match state.nodes.get(&node) {
         Some(own) if own.boot == boot && !own.state.is_lost() => WayBack::Serve,
         Some(own) if own.boot == boot && is_open => WayBack::Register,
-        // Before its first start is registered, a node serves nobody.
+        // A node must not serve before its current boot id is registered.
         _ => WayBack::Wait,
     }
 }
 
-/// One node's guard.
+/// Renews this node's lease while the node is healthy and in contact with a majority.
 pub struct Guard {
     config: GuardConfig,
     keeper: Keeper,
     unwell_since: Option<Instant>,
     well_since: Instant,
-    /// When the leader was last known to know that this node lives.
+    /// Time of the last confirmed contact with the leader.
     led_at: Instant,
-    /// When clients are sent away, while the lease is over.
+    /// When to ask clients to resume elsewhere, set while the lease is expired.
     away_at: Option<Instant>,
-    /// Those that stay then are asked again.
+    /// Whether a second request to resume elsewhere will follow.
     asks_again: bool,
 }
 
 impl Guard {
-    /// Keeps `lease`, which has not begun.
+    /// Creates a fence for `lease`, which must not be valid yet.
     #[must_use]
     pub fn new(config: GuardConfig, lease: Lease, now: Instant) -> Self {
         Self {
@@ -102,7 +104,7 @@ impl Guard {
         }
     }
 
-    /// Looks at the lease. `ailment` is what this node says is wrong with itself.
+    /// Renews or expires the lease. `ailment` is the result of this node's health check.
     pub fn look(&mut self, view: &View<'_>, ailment: Ailment) -> Deed {
         let deed = self.look_at_lease(view, ailment);
         match deed {
@@ -110,7 +112,7 @@ impl Guard {
                 self.away_at = Some(view.now + AWAY_AFTER);
                 self.asks_again = true;
             }
-            // A node that can read the log is on its way back, or its sessions hear who has them.
+            // A node that can read the log is recovering, or its sessions learn their new homes.
             Deed::Read | Deed::SendAway => {}
             Deed::None => {
                 if self.away_at.take_if(|at| *at <= view.now).is_some() {
@@ -131,11 +133,15 @@ impl Guard {
         let cause = LossCause::Stalled;
         let was_unwell = own.is_some_and(|own| own.state == NodeState::Lost { cause });
         let mut lapsed = None;
-        // Also while it is taken for lost: it comes back as soon as it is well.
+        // Track health even while declared lost, so that the node returns once it is healthy.
         let is_unwell = self.is_unwell(now, ailment);
         if is_lost || is_unwell {
             if self.keeper.give_up() {
-                lapsed = Some(if is_lost { "taken for lost" } else { "unwell" });
+                lapsed = Some(if is_lost {
+                    "declared lost"
+                } else {
+                    "unhealthy"
+                });
             }
             if self.unwell_since.is_some()
                 || (was_unwell && now.saturating_duration_since(self.well_since) < WELL_FOR)
@@ -151,7 +157,7 @@ impl Guard {
         }
     }
 
-    /// The way back has ended well. Whether the lease holds again.
+    /// Completes a recovery. Returns whether the lease is valid again.
     pub fn returned(&mut self, view: &View<'_>) -> bool {
         let contact = self.contact(view);
         let holds = self.keeper.regain(view.now, contact);
@@ -161,7 +167,8 @@ impl Guard {
         holds
     }
 
-    /// Contact with those who decide: a majority of the voters, and the leader at least now and then.
+    /// Returns the last contact with a majority of voters, or none if the leader has been
+    /// unreachable too long.
     fn contact(&mut self, view: &View<'_>) -> Contact {
         let (node, now) = (self.config.node, view.now);
         let signs = view.signs.all();
@@ -174,18 +181,18 @@ impl Guard {
             .collect();
         let found = contact(node, view.voters, &gone, &contacts, now);
         let led = match view.leader {
-            // A leader that was cut off is none to the others, however long it takes itself for it.
+            // A partitioned leader may have been replaced, so only contact with a majority counts.
             Some(leader) if leader == node => match found {
                 Contact::Alone => Some(now),
                 Contact::Since(since) => Some(since),
                 Contact::None => None,
             },
             Some(leader) if !is_dead(leader) => {
-                // By way of another node is enough: the leader counts it as well.
+                // Contact through a detour is enough, because the leader counts it too.
                 let echoed = signs.get(&leader).and_then(|sign| sign.echoed);
                 contacts.get(&leader).copied().max(echoed)
             }
-            // Nobody leads and nobody decides.
+            // Without a leader, no node can be declared lost.
             _ => Some(now),
         };
         self.led_at = self.led_at.max(led.unwrap_or(self.led_at));
@@ -194,13 +201,14 @@ impl Guard {
         if is_led { found } else { Contact::None }
     }
 
-    /// How long this node gives itself where others would give it `lost_after`.
+    /// Returns `lost_after` minus a 10% margin, so that this node fences itself before it is
+    /// declared lost.
     fn own_patience(&self) -> Duration {
         self.config.lost_after - self.config.lost_after / 10
     }
 
-    /// Whether this node has been unable to follow the log for so long that others hand its people
-    /// over without its knowing.
+    /// Returns whether a disk or log fault has lasted so long that this node may have been declared
+    /// lost without seeing it.
     fn is_unwell(&mut self, now: Instant, ailment: Ailment) -> bool {
         if ailment == Ailment::None {
             if self.unwell_since.take().is_some() {

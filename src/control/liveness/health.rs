@@ -1,43 +1,44 @@
-//! What is wrong with this node although it runs: its disk, its log, its sessions.
+//! Detects faults of a running node: a stalled disk, a stalled log, or sessions that fail to
+//! connect.
 //!
-//! [`Checkup`] judges, `node/control/health.rs` collects the facts and lets the pulses carry the result to the other
-//! nodes, whose leader hands this node's people over if it lasts. Sessions are judged by outcome:
-//! participants that joined here and became active, or never did.
+//! `node/control/health.rs` feeds samples to [`Checkup`] and reports the result in ping replies. If
+//! a fault persists, the leader moves this node's participants to other nodes.
 
 use std::time::{Duration, Instant};
 
-/// A write to the disk that takes longer does not end. Ordinary ones take milliseconds, on a busy
-/// disk tenths of a second.
+/// The node is unhealthy if a disk write takes longer. Normal writes take milliseconds, or tenths
+/// of a second on a busy disk.
 const WRITE_MAX: Duration = Duration::from_secs(2);
-/// Committed entries that are not applied for longer do not get applied.
+/// The node is unhealthy if a committed entry stays unapplied this long.
 const APPLY_MAX: Duration = Duration::from_secs(2);
-/// Fewer say nothing: a few clients may be behind a wall of their own.
+/// Minimum number of joins for evaluating their failure rate. A few clients may fail because of
+/// their own firewalls.
 pub const JOINS_MIN: usize = 10;
 
 use super::table::Ailment;
 
-/// Facts about this node.
+/// One sample of this node's health indicators.
 #[derive(Clone, Copy, Debug)]
 pub struct Vitals {
-    /// How long the write under way has taken.
+    /// Elapsed time of the disk write in progress.
     pub writing: Option<Duration>,
     /// Last entry known to be committed.
     pub committed: Option<u64>,
     /// Last entry applied.
     pub applied: Option<u64>,
-    /// Joins lately, and how many of them never connected.
+    /// The number of recent joins, and how many of them never connected.
     pub joins: (usize, usize),
 }
 
-/// Judges vitals over time.
+/// Evaluates health samples over time.
 #[derive(Default)]
 pub struct Checkup {
-    /// What was applied last, and since when nothing more is although there is more.
+    /// The applied index and when it stopped advancing, while it lags the commit index.
     stuck: Option<(Option<u64>, Instant)>,
 }
 
 impl Checkup {
-    /// What is wrong now.
+    /// Returns the node's current health fault.
     pub fn judge(&mut self, now: Instant, vitals: Vitals) -> Ailment {
         let is_behind = vitals.committed > vitals.applied;
         self.stuck = match self.stuck {
@@ -73,7 +74,7 @@ mod tests {
     };
 
     #[test]
-    fn a_write_that_does_not_end_is_the_disk() {
+    fn stalled_write_is_a_disk_fault() {
         let mut checkup = Checkup::default();
         let now = Instant::now();
         assert_eq!(checkup.judge(now, WELL), Ailment::None);
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_are_not_applied_are_the_log() {
+    fn stalled_apply_is_a_log_fault() {
         let mut checkup = Checkup::default();
         let start = Instant::now();
         let mut judge = |after: u64, committed, applied| {
@@ -97,7 +98,7 @@ mod tests {
             };
             checkup.judge(start + Duration::from_millis(after), vitals)
         };
-        // Behind, but moving.
+        // The applied index lags but advances.
         for step in 0..20 {
             assert_eq!(judge(step * 1000, 100 + step, 10 + step), Ailment::None);
         }

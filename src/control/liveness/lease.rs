@@ -1,21 +1,21 @@
-//! This node's right to serve: it stops by itself before others may take over what it serves.
+//! The lease that allows this node to serve. It expires before another node may take over.
 //!
 //! ```text
-//! mesh signs ─ contact with the voters ─ Keeper ─ Lease ─ shards ask before they send
-//!                                          └─ lapsed: read the log, then hold again
+//! pings ─ contact with voters ─ LeaseRenewer ─ Lease ─ shards check it before sending
+//!                                    └─ expired: linearizable read, then reacquire
 //! ```
 //!
-//! The lease is renewed by contact with a majority of the voters that live, counted from when the
-//! pings were *sent* that they answered, and it is shorter than the silence for which a majority of
-//! them may condemn this node: where both majorities meet, the lease has run out before the verdict.
-//! In an idle region, promises stand in for most pings ([`super::table`]).
-//! The lease ends by this node's own monotonic clock, so that a process that was stopped finds it over when
-//! it wakes up, before it sends anything. A lapsed lease comes back only after a linearizable read:
-//! then this node knows what was decided meanwhile.
+//! The lease runs from the *send* time of the pings that a majority of live voters acknowledged. It
+//! is shorter than the failure timeout. Declaring a node lost also needs a majority, and majorities
+//! intersect, so the lease expires first. In an idle region, grace periods replace most pings
+//! ([`super::table`]).
 //!
-//! Voters whose processes have ended decide nothing and are not counted: a majority lost by crash
-//! leaves media running. Voters that are merely silent are counted: they may be deciding.
-//! [`Keeper`] is pure; `node/control/fence.rs` drives it.
+//! Expiry uses the local monotonic clock, so a paused process sees it before sending anything.
+//! Reacquiring the lease requires a linearizable read, which reveals any takeover.
+//!
+//! Crashed voters are excluded from the majority, so media keeps flowing when most voters crash.
+//! Silent voters are included, because they may still form a quorum. `node/control/fence.rs` drives
+//! the [`Keeper`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,24 +25,25 @@ use std::time::{Duration, Instant};
 use flotilla_media::reach::Reach;
 use flotilla_model::id::NodeId;
 
-/// Never ends.
+/// Expiry value of a lease that never expires.
 const FOREVER: u64 = u64::MAX;
 
-/// Whether this node may serve. Cheap to clone; a look costs one atomic load.
+/// This node's time-limited permission to serve. Clones share it, and a check costs one atomic
+/// load.
 #[derive(Clone, Debug)]
 pub struct Lease {
     base: Instant,
-    /// Nanoseconds after `base` at which it ends. Written by its [`Keeper`] alone.
+    /// Expiry in nanoseconds after `base`. Only the [`Keeper`] writes it.
     until: Arc<AtomicU64>,
-    /// When a majority last heard this node. Written by the same.
+    /// Time of the last contact with a majority. Only the [`Keeper`] writes it.
     reach: Reach,
-    /// A planted defect: the lease holds after it has ended.
+    /// Injected bug for testing the checkers: the lease stays valid after expiry.
     #[cfg(feature = "planted-bugs")]
     pub is_unfenced: bool,
 }
 
 impl Lease {
-    /// A lease that has not begun.
+    /// Creates a lease that is not valid yet.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
@@ -54,7 +55,7 @@ impl Lease {
         }
     }
 
-    /// A lease that never ends, for engines that nobody can take over from.
+    /// Creates a lease that never expires, for engines that no other node can take over.
     #[must_use]
     pub fn forever(now: Instant) -> Self {
         let lease = Self::new(now);
@@ -63,13 +64,13 @@ impl Lease {
         lease
     }
 
-    /// When a majority last heard this node.
+    /// Returns the time of the last contact with a majority.
     #[must_use]
     pub fn reach(&self) -> &Reach {
         &self.reach
     }
 
-    /// Whether this node may serve at `now`, which must be the caller's own present.
+    /// Returns whether the lease is valid at `now`, which must be a fresh clock reading.
     #[must_use]
     pub fn holds(&self, now: Instant) -> bool {
         #[cfg(feature = "planted-bugs")]
@@ -101,19 +102,19 @@ enum Until {
     Forever,
 }
 
-/// How far this node is in contact with those who could condemn it.
+/// This node's last contact with a majority of live voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Contact {
-    /// There is nobody but this node.
+    /// This node is the only voter.
     Alone,
-    /// A majority knew at this time, or later, that it lives.
+    /// A majority saw this node alive at this time or later.
     Since(Instant),
     /// A majority has never been in contact.
     None,
 }
 
-/// Contact of `node` with a majority of the `voters` that are not `gone`; `contacts` says when each
-/// was last known to know that this node lives.
+/// Returns the last contact of `node` with a majority of the `voters` that are not `gone`.
+/// `contacts` holds the last confirmed contact with each voter.
 #[must_use]
 pub fn contact(
     node: NodeId,
@@ -136,7 +137,7 @@ pub fn contact(
         })
         .collect();
     if times.is_empty() {
-        // Every voter's process has ended: nobody decides anything.
+        // All voters have crashed, so none can declare this node lost.
         return Contact::Since(now);
     }
     times.sort_unstable_by(|one, other| other.cmp(one));
@@ -147,21 +148,21 @@ pub fn contact(
     }
 }
 
-/// What a look at the lease gave.
+/// The state of the lease after a tick.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// It goes on.
+    /// The lease is valid.
     Held,
-    /// It has just ended: this node stops serving.
+    /// The lease has just expired, and this node stops serving.
     Lapsed,
-    /// It has ended and there is no contact.
+    /// The lease is expired, and there is no contact with a majority.
     Waiting,
-    /// It has ended, and there is contact again: the log is to be read, then
-    /// [`Keeper::regain`] called.
+    /// The lease is expired, but contact is restored. Perform a linearizable read, then call
+    /// [`Keeper::regain`].
     Read,
 }
 
-/// Keeps a lease.
+/// Renews a [`Lease`] while a majority is in contact.
 #[derive(Debug)]
 pub struct Keeper {
     lease: Lease,
@@ -170,8 +171,8 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Keeps a lease that has not begun. `bound` is the silence after which others may condemn this
-    /// node; a tenth of it is the margin for clocks that do not run equally fast.
+    /// Takes a lease that is not valid yet. Its duration is the failure timeout `bound` minus a 10%
+    /// margin for clock drift.
     #[must_use]
     pub fn new(lease: Lease, bound: Duration) -> Self {
         Self {
@@ -187,7 +188,7 @@ impl Keeper {
         &self.lease
     }
 
-    /// Renews the lease, or finds it over. To be called every few tens of milliseconds.
+    /// Renews the lease or detects its expiry. Call it every few tens of milliseconds.
     pub fn look(&mut self, now: Instant, contact: Contact) -> Step {
         let until = self.until(now, contact);
         if !self.held {
@@ -197,7 +198,7 @@ impl Keeper {
                 Step::Waiting
             };
         }
-        // The old end first: whoever slept past it does not renew by what it had heard before.
+        // Check expiry first: a process that paused past it must not renew without a read.
         if !self.lease.holds(now) {
             self.held = false;
             self.lease.set(Until::Never);
@@ -209,7 +210,8 @@ impl Keeper {
         Step::Held
     }
 
-    /// The log has been read, beginning while there was contact. Whether the lease holds again.
+    /// Reacquires the lease after a linearizable read that started during contact. Returns whether
+    /// the lease is valid.
     pub fn regain(&mut self, now: Instant, contact: Contact) -> bool {
         if let Some(until) = self.until(now, contact) {
             self.lease.set(until);
@@ -218,13 +220,13 @@ impl Keeper {
         self.held
     }
 
-    /// Ends the lease now: this node does not work, whatever contact it has. Whether it had held.
+    /// Revokes the lease immediately, regardless of contact. Returns whether it was held.
     pub fn give_up(&mut self) -> bool {
         self.lease.set(Until::Never);
         std::mem::take(&mut self.held)
     }
 
-    /// When a lease by this contact ends; `None` if that has passed.
+    /// Returns the expiry that `contact` grants, or `None` if that time has passed.
     fn until(&self, now: Instant, contact: Contact) -> Option<Until> {
         match contact {
             Contact::Alone => {
@@ -265,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_the_living_counts() {
+    fn contact_requires_a_majority_of_live_voters() {
         let start = Instant::now();
         let now = start + ms(1000);
         let at = |id: u64| (NodeId(id), start + ms(id));
@@ -275,13 +277,13 @@ mod tests {
         };
         let since = |id: u64| Contact::Since(start + ms(id));
         assert_eq!(of(1, &[1], &[], &[]), Contact::Alone);
-        // A voter of three needs one other; the later one counts.
+        // One of three voters needs one other voter, so the more recent contact counts.
         assert_eq!(of(1, &[1, 2, 3], &[], &[2, 3]), since(3));
         assert_eq!(of(1, &[1, 2, 3], &[], &[]), Contact::None);
         // A learner needs two of three, and the older of the two counts.
         assert_eq!(of(9, &[1, 2, 3], &[], &[2, 3]), since(2));
         assert_eq!(of(9, &[1, 2, 3], &[], &[3]), Contact::None);
-        // Processes that ended do not count: the last one left goes on.
+        // Crashed voters are excluded, so the last live voter keeps its lease.
         assert_eq!(of(1, &[1, 2, 3], &[2, 3], &[2]), Contact::Since(now));
         assert_eq!(of(1, &[1, 2, 3], &[2], &[]), Contact::None);
         assert_eq!(of(1, &[1, 2, 3], &[2], &[3]), since(3));
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn it_lasts_as_long_as_contact_lasts() {
+    fn lease_is_renewed_while_contact_lasts() {
         let start = Instant::now();
         let mut keeper = held(start);
         for step in 1..100 {
@@ -299,7 +301,7 @@ mod tests {
         }
         let last = start + ms(25) * 99;
         let contact = Contact::Since(last - ms(90));
-        // Without further contact it ends by itself, nobody has to look.
+        // Without further contact, the lease expires even if no tick runs.
         assert!(keeper.lease().holds(last + ms(359)));
         assert!(!keeper.lease().holds(last + ms(360)));
         assert_eq!(keeper.look(last + ms(360), contact), Step::Lapsed);
@@ -308,11 +310,11 @@ mod tests {
     }
 
     #[test]
-    fn whoever_slept_reads_the_log_before_it_serves_again() {
+    fn paused_node_must_read_the_log_to_reacquire_its_lease() {
         let start = Instant::now();
         let mut keeper = held(start);
         let awake = start + Duration::from_secs(10);
-        // Nothing is sent on waking, and even fresh contact renews nothing by itself.
+        // After the pause the lease is invalid, and fresh contact alone does not renew it.
         assert!(!keeper.lease().holds(awake));
         let contact = Contact::Since(awake);
         assert_eq!(keeper.look(awake, contact), Step::Lapsed);
@@ -320,26 +322,25 @@ mod tests {
         assert!(!keeper.lease().holds(awake + ms(1)));
         assert!(keeper.regain(awake + ms(20), contact));
         assert!(keeper.lease().holds(awake + ms(20)));
-        // A read that took longer than the contact lasts gives nothing.
+        // The lease is not reacquired if the contact became stale during the read.
         assert!(keeper.give_up());
         assert!(!keeper.regain(awake + ms(600), contact));
         assert!(!keeper.lease().holds(awake + ms(600)));
     }
 
-    /// The rule that keeps two nodes from serving at once: whoever has contact with a majority until
-    /// `t` cannot be condemned before the lease that follows from it has ended.
+    /// This rule prevents two nodes from serving one participant at the same time.
     #[test]
-    fn it_ends_before_a_verdict_can_fall() {
+    fn lease_expires_before_the_node_can_be_declared_lost() {
         let start = Instant::now();
         let keeper = held(start);
-        // The witness hears the ping when it is sent at the earliest, and counts from there.
+        // A witness's failure timeout starts no earlier than the ping's send time.
         let verdict = start + BOUND;
         assert!(!keeper.lease().holds(verdict));
         assert!(!keeper.lease().holds(verdict - BOUND / 10));
     }
 
     #[test]
-    fn alone_it_never_ends() {
+    fn lease_of_a_single_voter_never_expires() {
         let start = Instant::now();
         let mut keeper = Keeper::new(Lease::new(start), BOUND);
         assert_eq!(keeper.look(start, Contact::Alone), Step::Read);
@@ -348,7 +349,7 @@ mod tests {
         assert!(keeper.lease().holds(later));
         assert_eq!(keeper.look(later, Contact::Alone), Step::Held);
         assert!(Lease::forever(start).holds(later));
-        // As soon as there are others, it ends like any.
+        // Once there are other voters, the lease expires as usual.
         assert_eq!(keeper.look(later, Contact::Since(later)), Step::Held);
         assert!(!keeper.lease().holds(later + BOUND));
     }

@@ -1,6 +1,6 @@
-//! What follows from signs of life and from what other nodes find: pure decisions.
+//! Decides whether enough voters agree to declare a suspect lost.
 //!
-//! `node/control/detector.rs` collects the facts and carries out what is decided here.
+//! `node/control/detector.rs` collects the witnesses' results and acts on the decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,44 +10,44 @@ use flotilla_model::id::NodeId;
 
 use super::table::Finding;
 
-/// What one node thinks of another one.
+/// A node's status as seen by one other node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Impression {
-    /// It is heard, or not silent for long.
+    /// The node responded recently.
     Lives,
-    /// Nothing was heard of it for this long.
+    /// The node has been silent for this long.
     Silent(Duration),
-    /// Its process has ended.
+    /// The node's process has exited.
     Gone,
 }
 
-/// The facts about one suspect.
+/// The evidence collected about one suspected node.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// Who judges.
+    /// The node that runs the failure detector.
     pub judge: NodeId,
-    /// Who is suspected.
+    /// The suspected node.
     pub suspect: NodeId,
-    /// The stint of the suspect in which the log had it when it was first suspected: everything that is found
-    /// says something of that alone.
+    /// The suspect's liveness epoch when it was first suspected. The evidence applies only to this
+    /// epoch.
     pub stint: Stint,
-    /// What the judge thinks itself.
+    /// The suspect's status as seen by the observer.
     pub impression: Impression,
     /// The group's voters.
     pub voters: BTreeSet<NodeId>,
-    /// Voters whose processes have ended, as far as the judge knows.
+    /// Voters that the observer knows to have crashed.
     pub gone: BTreeSet<NodeId>,
-    /// What voters found that were asked; who did not answer is absent.
+    /// The indirect ping results of the witnesses that responded.
     pub findings: BTreeMap<NodeId, Finding>,
-    /// Silence that makes a node unreachable.
+    /// Failure timeout: a node that is silent this long is unreachable.
     pub bound: Duration,
-    /// Silence to the judge alone that does, although others hear it: it is of no use without the
+    /// Timeout for a node that only the observer cannot reach. A node cannot work without the
     /// leader.
     pub patience: Duration,
 }
 
 impl Case {
-    /// Whom to ask: the voters that live, without the judge and the suspect.
+    /// Returns the witnesses: all live voters except the observer and the suspect.
     #[must_use]
     pub fn witnesses(&self) -> BTreeSet<NodeId> {
         let known = [self.judge, self.suspect];
@@ -58,13 +58,12 @@ impl Case {
             .collect()
     }
 
-    /// The verdict; `None`: not lost, or not certainly.
+    /// Returns the cause if the suspect is confirmed lost.
     ///
-    /// *Gone* needs a second node that does not hear it either, unless no other voter lives, and
-    /// nobody who hears it. *Silent* needs a majority of the living voters for which it has been
-    /// silent as long: the suspect keeps its lease while it is in contact with a majority of them, so
-    /// the two exclude each other, whatever else is cut. Silence to the judge alone needs a majority that
-    /// answers the judge.
+    /// A crash needs one confirming witness, if any is alive, and no witness that reaches the
+    /// suspect. Silence needs confirmation from a majority of live voters, which rules out a valid
+    /// lease. Prolonged silence towards only the observer needs a majority that responds to the
+    /// observer.
     #[must_use]
     pub fn verdict(&self) -> Option<LossCause> {
         match self.impression {
@@ -85,15 +84,15 @@ impl Case {
         }
     }
 
-    /// Whether the judge is in contact with a majority of the living voters. One that is not has been cut off
-    /// itself: others are silent for that reason, and decide without it.
+    /// Returns whether the observer reaches a majority of live voters. If not, the observer itself
+    /// is partitioned.
     fn is_heard(&self) -> bool {
         let electorate = self.voters.difference(&self.gone).count();
         let own = usize::from(self.voters.contains(&self.judge));
         own + self.findings.len() > electorate / 2
     }
 
-    /// Whether the verdict stands, whatever witnesses who have not answered yet would say.
+    /// Returns whether a crash is confirmed, so that the remaining witnesses need not be awaited.
     #[must_use]
     pub fn is_clear(&self) -> bool {
         self.impression == Impression::Gone && self.verdict().is_some()
@@ -110,8 +109,8 @@ const fn is_missing(finding: Finding) -> bool {
     matches!(finding, Finding::Silent | Finding::Gone)
 }
 
-/// How many living voters stand for election before this node when the leader has gone: the lowest
-/// id goes first. `None` if this node does not vote.
+/// Returns how many live voters campaign before this node after the leader crashed. Lower ids
+/// campaign first. Returns `None` for a learner.
 #[must_use]
 pub fn place_in_line(
     node: NodeId,
@@ -138,7 +137,7 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    /// Node 1 judges node 2 among these voters.
+    /// Builds node 1's suspicion of node 2.
     fn case(impression: Impression, voters: &[u64], findings: &[(u64, Finding)]) -> Case {
         Case {
             judge: NodeId(1),
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bad_link_condemns_nobody() {
+    fn silence_needs_confirmation_by_a_witness() {
         let silent = Impression::Silent(BOUND);
         let heard = [(3, Finding::Heard)];
         assert_eq!(case(silent, &[1, 2, 3], &heard).verdict(), None);
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_never_hears_the_leader_is_of_no_use() {
+    fn node_cut_off_from_only_the_leader_is_eventually_lost() {
         let silent = |silence| {
             case(
                 Impression::Silent(silence),
@@ -190,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_nobody_answers_condemns_nobody() {
+    fn leader_without_a_majority_declares_no_node_lost() {
         let long = Impression::Silent(BOUND * 30);
         assert_eq!(case(long, &[1, 2, 3], &[]).verdict(), None);
         let one = [(3, Finding::Unknown)];
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_needs_a_majority_of_the_living_voters() {
+    fn silence_must_be_confirmed_by_a_majority_of_live_voters() {
         let silent = Impression::Silent(BOUND * 2);
         let one = [(3, Finding::Silent), (4, Finding::Heard)];
         assert_eq!(case(silent, &[1, 2, 3, 4, 5], &one).verdict(), None);
@@ -212,7 +211,7 @@ mod tests {
         ];
         let lost = Some(LossCause::Unreachable);
         assert_eq!(case(silent, &[1, 2, 3, 4, 5], &two).verdict(), lost);
-        // Voters whose process ended count neither way.
+        // Crashed voters are excluded from the majority.
         let mut case = case(silent, &[1, 2, 3, 4, 5], &[(3, Finding::Silent)]);
         assert_eq!(case.verdict(), None);
         case.gone = nodes(&[4, 5]);
@@ -221,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_is_judged_by_the_voters() {
+    fn loss_of_a_learner_needs_a_majority_of_voters() {
         let silent = Impression::Silent(BOUND);
         let lost = Some(LossCause::Unreachable);
         assert_eq!(case(silent, &[1], &[]).verdict(), lost);
@@ -231,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_process_needs_a_second_node_if_there_is_one() {
+    fn crash_needs_one_witness_unless_none_is_alive() {
         let gone = Impression::Gone;
         let crashed = Some(LossCause::Crashed);
         assert_eq!(case(gone, &[1, 2], &[]).verdict(), crashed);
@@ -248,13 +247,13 @@ mod tests {
     }
 
     #[test]
-    fn living_voters_stand_in_order() {
+    fn live_voters_campaign_in_id_order() {
         let voters = nodes(&[1, 2, 3]);
         let place =
             |node, gone: &[u64]| place_in_line(NodeId(node), NodeId(1), &voters, &nodes(gone));
         assert_eq!(place(2, &[1]), Some(0));
         assert_eq!(place(3, &[1]), Some(1));
         assert_eq!(place(3, &[1, 2]), Some(0));
-        assert_eq!(place(4, &[1]), None, "a learner does not stand");
+        assert_eq!(place(4, &[1]), None, "a learner does not campaign");
     }
 }

@@ -1,17 +1,18 @@
-//! Signs of life as values: what was heard of other nodes, when, and what that makes of them.
+//! Records pings and connection events to track the liveness of other nodes.
 //!
-//! `node/mesh/ping.rs` feeds a [`SignBook`] from its streams; [`super::detector`] decides by it.
+//! `node/mesh/ping.rs` updates the [`SignBook`], and [`super::detector`] reads it.
 //!
-//! Two nodes take turns with their pings. The node that has the turn confirms the reply, so three
-//! messages give both nodes contact:
+//! Two nodes take turns to ping each other. The sender confirms the reply, so three messages prove
+//! contact to both nodes:
 //!
 //! ```text
-//! beat 0   node 1 ─ ping → node 2 ─ reply → node 1 ─ confirmation → node 2
-//! beat 1   node 2 ─ ping → node 1 ─ reply → node 2 ─ confirmation → node 1
+//! round 0   node 1 ─ ping → node 2 ─ reply → node 1 ─ confirmation → node 2
+//! round 1   node 2 ─ ping → node 1 ─ reply → node 2 ─ confirmation → node 1
 //! ```
 //!
-//! In a region without participants, nodes rest. A reply then promises that no silence counts for
-//! [`REST`]. The promise stands in for the next pings, so a lease still ends before a verdict.
+//! In a region without participants, a reply grants a grace period of [`REST`] in which silence is
+//! not counted. The other node skips its pings during that period. Its lease still expires before
+//! it can be declared lost.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,77 +22,77 @@ use flotilla_model::id::{BootId, NodeId};
 
 use super::delay::Delays;
 
-/// What keeps a node from working although it answers.
+/// A fault of a node that still responds to pings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ailment {
-    /// Nothing.
+    /// The node is healthy.
     None,
-    /// A write to its disk does not end.
+    /// A disk write has stalled.
     Disk,
-    /// It is behind what the group has committed.
+    /// The node has stopped applying committed entries.
     Log,
-    /// Sessions that begin there do not connect.
+    /// Most new sessions on the node fail to connect.
     Sessions,
 }
 
-/// What one node knows of another node's life.
+/// A witness's result of an indirect ping.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finding {
-    /// Nothing.
+    /// The witness does not know the node, or the request timed out.
     Unknown,
-    /// The node answers.
+    /// The node responded.
     Heard,
-    /// The node has been silent for longer than the bound.
+    /// The node has been silent for longer than the failure timeout.
     Silent,
-    /// Its connections were reset and new ones are refused, or another start answers.
+    /// The node's connections were reset and new ones are refused, or it has a new boot id.
     Gone,
 }
 
-/// Refusals in a row that make a process gone. The first may fall into the moment in which a dying
-/// process has lost one socket but not yet the other.
+/// Consecutive refused connections that prove a crash. The first may occur while an exiting process
+/// has closed only some sockets.
 const REFUSALS: u32 = 2;
-/// A refusal older than this says nothing of the present.
+/// Age at which a refused connection no longer indicates a crash.
 const REFUSAL_AGE: Duration = Duration::from_secs(1);
-/// Time for which a promise holds. An idle node that freezes is found later by up to as much.
-/// It must not rise in a later version: a node that starts keeps the promises of its last start.
+/// Grace period in which an idle node may skip pings. It delays detection of a frozen node by at
+/// most this long. Later versions must not raise it: a restarted node honours the periods granted
+/// before its restart.
 pub const REST: Duration = Duration::from_millis(1100);
 
-/// What is known of another node's life.
+/// The liveness record of one other node.
 #[derive(Clone, Copy, Debug)]
 pub struct Sign {
-    /// Since when it is listened to.
+    /// When monitoring of the node started.
     pub since: Instant,
-    /// The start that answered last.
+    /// The boot id in the node's last reply.
     pub boot: Option<BootId>,
-    /// When anything of it arrived last.
+    /// When the node's last ping, reply or confirmation arrived.
     pub heard: Option<Instant>,
-    /// When the newest of our pings that it answered was sent.
+    /// Send time of the newest local ping that the node answered.
     answered: Option<Instant>,
-    /// When the newest of our replies that it confirmed was sent.
+    /// Send time of the newest local reply that the node confirmed.
     confirmed: Option<Instant>,
-    /// Until when this node has promised to count no silence.
+    /// End of the grace period granted to the other node.
     promised: Option<Instant>,
-    /// Until when the other node's promise stands in for pings.
+    /// End of the grace period received from the other node.
     rests_until: Option<Instant>,
-    /// When that promise last stood in for a ping.
+    /// When a ping was last skipped during a grace period.
     rested: Option<Instant>,
-    /// When anything of it arrived last over the mesh's links, which may lead by way of another node.
+    /// When the node's last message arrived on a mesh link, possibly through a detour.
     pub reached: Option<Instant>,
-    /// When the newest heartbeat of a link was sent that it answered: as `contact`, but maybe by way of
-    /// another node.
+    /// Send time of the newest link heartbeat that the node answered, possibly through a detour.
     pub echoed: Option<Instant>,
-    /// When its open stream broke; `None` while one is open.
+    /// When the ping stream broke, or `None` while it is open.
     pub broke: Option<Instant>,
-    /// How often in a row nobody listened at its port.
+    /// Number of consecutive refused connections.
     pub refusals: u32,
-    /// When that was last.
+    /// Time of the last refused connection.
     pub refused_at: Option<Instant>,
-    /// What it says is wrong with itself, and since when.
+    /// The health fault that the node reports, and when it was first reported.
     pub ailment: Option<(Ailment, Instant)>,
 }
 
 impl Sign {
-    /// Nothing known yet.
+    /// Creates the record of a node that is monitored from `now`.
     #[must_use]
     pub const fn new(now: Instant) -> Self {
         Self {
@@ -112,9 +113,8 @@ impl Sign {
         }
     }
 
-    /// Whether its process is certainly gone: it was connected, the connection was reset, and since
-    /// then nobody listens at its port. A refusal alone does not count: a filter on the way can
-    /// refuse, too, but leaves open streams silent.
+    /// Returns whether the node's process has exited: its stream was reset and new connections are
+    /// refused. Refusals alone are not enough, because a firewall can also cause them.
     #[must_use]
     pub fn is_gone(&self, now: Instant) -> bool {
         self.broke.is_some()
@@ -124,17 +124,18 @@ impl Sign {
                 .is_some_and(|at| now.saturating_duration_since(at) < REFUSAL_AGE)
     }
 
-    /// When the newest ping or reply was sent that the other node echoed, or a promise stood in for one.
-    /// The other node counts no silence before that time.
+    /// Returns the time before which the other node counts no silence. This is the send time of the
+    /// newest acknowledged message, or the time of a ping skipped during a grace period.
     #[must_use]
     pub fn contact(&self) -> Option<Instant> {
         self.answered.max(self.confirmed).max(self.rested)
     }
 
-    /// Whether this node may leave out its ping at the other node's turn. `interval`: time between beats.
+    /// Returns whether this node may skip its ping on the other node's turn. `interval` is the ping
+    /// interval.
     ///
-    /// The own ping of the last beat must have its answer, and the other node must keep to its turns.
-    /// An older node does not, nor does one whose clock differs.
+    /// The previous ping must have been answered, and the other node must ping on its turns. Clock
+    /// skew can prevent the latter.
     #[must_use]
     pub fn may_skip_ping(&self, interval: Duration, now: Instant) -> bool {
         let age = |sent: Option<Instant>| sent.map(|sent| now.saturating_duration_since(sent));
@@ -144,49 +145,51 @@ impl Sign {
             && age(self.confirmed).is_some_and(is_turn)
     }
 
-    /// When it was last known to live: heard, or begun to be listened to.
+    /// Returns when the node's last message arrived, or when monitoring started if that is later.
     #[must_use]
     pub fn last(&self) -> Instant {
         self.heard.map_or(self.since, |heard| heard.max(self.since))
     }
 
-    /// From when its silence counts. That is in the future while it rests.
+    /// Returns when the node's silence starts to count. During a grace period, this is in the
+    /// future.
     #[must_use]
     pub fn silent_from(&self) -> Instant {
         self.last().max(self.promised.unwrap_or(self.since))
     }
 }
 
-/// Whether no node of this region serves a participant. Takes time in proportion to the rooms.
+/// Returns true if no node of this region serves a participant. The cost is linear in the number of
+/// rooms.
 #[must_use]
 pub fn is_idle(state: &State) -> bool {
     let mut homes = state.rooms.values().flat_map(|room| room.homes.keys());
     !homes.any(|home| state.nodes.contains_key(home))
 }
 
-/// Whether `own` has the turn to ping `other` at the beat nearest to `wall`, the time since 1970.
+/// Returns whether it is `own`'s turn to ping `other` in the round nearest to the Unix time `wall`.
 #[must_use]
 pub fn has_turn(own: NodeId, other: NodeId, interval: Duration, wall: Duration) -> bool {
     let beat = (wall + interval / 2).as_nanos() / interval.as_nanos().max(1);
     beat.is_multiple_of(2) == (own < other)
 }
 
-/// What was asked about a node.
+/// A request to check a node's liveness on behalf of another node, as in SWIM.
 #[derive(Clone, Copy, Debug)]
 pub struct Question {
-    /// About whom.
+    /// The node to check.
     pub node: NodeId,
-    /// About which start of it.
+    /// The node's expected boot id.
     pub boot: BootId,
-    /// Silence that counts.
+    /// Failure timeout: the silence after which the node is reported as silent.
     pub bound: Duration,
-    /// How long the answer may take.
+    /// Timeout for the response.
     pub within: Duration,
-    /// When it was asked.
+    /// When the request arrived.
     pub asked: Instant,
 }
 
-/// The signs of all nodes, and this process's own delays.
+/// The liveness records of all other nodes, and this process's scheduling delays.
 #[derive(Clone, Default)]
 pub struct SignBook {
     signs: BTreeMap<NodeId, Sign>,
@@ -195,35 +198,35 @@ pub struct SignBook {
 }
 
 impl SignBook {
-    /// All of them.
+    /// Returns the records of all monitored nodes.
     #[must_use]
     pub const fn all(&self) -> &BTreeMap<NodeId, Sign> {
         &self.signs
     }
 
-    /// One node's.
+    /// Returns the record of one node.
     #[must_use]
     pub fn of(&self, node: NodeId) -> Option<&Sign> {
         self.signs.get(&node)
     }
 
-    /// A node is listened to from now on.
+    /// Starts monitoring a node.
     pub fn insert(&mut self, node: NodeId, now: Instant) {
         self.signs.entry(node).or_insert_with(|| Sign::new(now));
     }
 
-    /// A node is no longer listened to.
+    /// Stops monitoring a node.
     pub fn remove(&mut self, node: NodeId) {
         self.signs.remove(&node);
     }
 
-    /// A watcher that should look every `expected` looks now. What it is late is this process's own
-    /// delay and will be nobody's silence.
+    /// Records a tick of a timer with period `expected`. Its lateness is subtracted from the
+    /// silence of all nodes.
     pub fn look(&mut self, now: Instant, expected: Duration) {
         self.delays.look(now, expected);
     }
 
-    /// How long a node has been silent, this process's own delays taken off.
+    /// Returns how long a node has been silent, excluding this process's scheduling delays.
     #[must_use]
     pub fn silence(&self, sign: &Sign, now: Instant) -> Duration {
         let last = sign.silent_from();
@@ -231,15 +234,15 @@ impl SignBook {
         now.saturating_duration_since(last).saturating_sub(own)
     }
 
-    /// How much longer than usual others may be silent at present, because this process was late a moment
-    /// ago and they may be starved as it was.
+    /// Returns the extension of the failure timeout after a recent local delay, which may have
+    /// affected other nodes too.
     #[must_use]
     pub fn allowance(&self, now: Instant) -> Duration {
         self.delays.allowance(now)
     }
 
-    /// Whether every node's [`Sign::contact`] is younger than `within`, on a stream that is
-    /// still open, and this process has run in time lately.
+    /// Returns whether every node has an open stream and a [`Sign::contact`] newer than `within`,
+    /// and this process had no recent delay.
     #[must_use]
     pub fn is_calm(&self, now: Instant, within: Duration) -> bool {
         let is_recent = |sent| now.saturating_duration_since(sent) < within;
@@ -247,18 +250,20 @@ impl SignBook {
         self.signs.values().all(answers) && self.delays.recent(now).next().is_none()
     }
 
-    /// Whether a ping asks for a promise. That saves nothing if beats are far apart (`interval`).
+    /// Returns whether pings should request a grace period. It saves nothing if the ping `interval`
+    /// is long.
     #[must_use]
     pub fn wants_rest(&self, interval: Duration) -> bool {
         self.is_idle && interval < REST / 2
     }
 
-    /// Notes what [`is_idle`] finds. A late `false` delays verdicts, but no lease outlasts one.
+    /// Stores the result of [`is_idle`]. A late `false` delays failure detection but does not
+    /// affect lease safety.
     pub const fn set_idle(&mut self, is_idle: bool) {
         self.is_idle = is_idle;
     }
 
-    /// An idle node asks for a promise. Returns its length, if this node is idle too.
+    /// Grants a grace period to `node` if this node is idle too. Returns its length.
     pub fn promise(&mut self, node: NodeId, boot: BootId, now: Instant) -> Option<Duration> {
         let sign = self.signs.get_mut(&node)?;
         (self.is_idle && sign.boot == Some(boot)).then(|| {
@@ -267,17 +272,17 @@ impl SignBook {
         })
     }
 
-    /// Counts no silence during the first [`REST`] of each sign. For a node that starts in an idle
-    /// region: other nodes may still rest on promises of its last start.
+    /// Ignores each node's silence for its first [`REST`]. Call it when starting in an idle region,
+    /// where grace periods granted before the restart may still run.
     pub fn keep_former_promises(&mut self) {
         for sign in self.signs.values_mut() {
             sign.promised = sign.promised.max(Some(sign.since + REST));
         }
     }
 
-    /// The reply to the ping that was sent at `sent` has a promise of this `length`.
-    /// A tenth of it is the margin for clocks that do not run equally fast.
-    /// An ailing node is still pinged, because only a reply says that it has recovered.
+    /// Starts the grace period granted in the reply to the ping sent at `sent`, minus a 10% margin
+    /// for clock drift. An unhealthy node is still pinged, because only a reply reports its
+    /// recovery.
     pub fn begin_rest(&mut self, node: NodeId, sent: Instant, length: Duration) {
         if let Some(sign) = self.signs.get_mut(&node)
             && sign.answered == Some(sent)
@@ -287,7 +292,8 @@ impl SignBook {
         }
     }
 
-    /// Lets a node's promise stand in for the ping that is due. Returns whether it does.
+    /// Returns whether a grace period covers the ping that is due. If so, records contact without a
+    /// ping.
     pub fn rest(&mut self, node: NodeId, now: Instant) -> bool {
         let holds = |sign: &&mut Sign| sign.rests_until.is_some_and(|until| now < until);
         match self.signs.get_mut(&node).filter(holds) {
@@ -299,14 +305,14 @@ impl SignBook {
         }
     }
 
-    /// The next ping to a node is sent in any case. [`SignBook::find`] needs its answer.
+    /// Ends the grace period, so that the next ping is sent. [`SignBook::find`] needs its reply.
     pub fn end_rest(&mut self, node: NodeId) {
         if let Some(sign) = self.signs.get_mut(&node) {
             sign.rests_until = None;
         }
     }
 
-    /// Something of a node arrived: its own ping.
+    /// Records a ping received from a node.
     pub fn heard(&mut self, node: NodeId, boot: BootId, now: Instant) {
         if let Some(sign) = self.signs.get_mut(&node)
             && sign.boot.is_none_or(|known| known == boot)
@@ -315,19 +321,19 @@ impl SignBook {
         }
     }
 
-    /// Something of it arrived over a link of the mesh, maybe by way of another node; `echo` is when the
-    /// heartbeat was sent that it answers, if it answers one.
+    /// Records a message on a mesh link, possibly detoured. `echo` is the send time of the
+    /// heartbeat that it answers, if any.
     pub fn reached(&mut self, node: NodeId, boot: BootId, echo: Option<Instant>, now: Instant) {
         if let Some(sign) = self.signs.get_mut(&node)
             && sign.boot.is_none_or(|known| known == boot)
         {
             sign.reached = Some(now);
-            // An echo from the future is nonsense.
+            // Ignore an echoed timestamp that lies in the future.
             sign.echoed = sign.echoed.max(echo.filter(|sent| *sent <= now));
         }
     }
 
-    /// Its port was tried.
+    /// Records the result of a connect probe.
     pub fn knocked(&mut self, node: NodeId, refused: bool, now: Instant) {
         if let Some(sign) = self.signs.get_mut(&node) {
             if refused {
@@ -339,7 +345,7 @@ impl SignBook {
         }
     }
 
-    /// Its open stream broke.
+    /// Records that the ping stream to a node broke.
     pub fn broke(&mut self, node: NodeId, now: Instant) {
         if let Some(sign) = self.signs.get_mut(&node) {
             sign.broke = Some(now);
@@ -347,7 +353,7 @@ impl SignBook {
         }
     }
 
-    /// It answered a ping that was sent at `sent`.
+    /// Records a node's reply to the ping sent at `sent`.
     pub fn answered(
         &mut self,
         node: NodeId,
@@ -361,7 +367,7 @@ impl SignBook {
         };
         sign.boot = Some(boot);
         sign.heard = Some(now);
-        // A token is an echo: one from the future is nonsense.
+        // Ignore an echoed timestamp that lies in the future.
         if sent <= now {
             sign.answered = sign.answered.max(Some(sent));
         }
@@ -376,10 +382,10 @@ impl SignBook {
         };
     }
 
-    /// It confirmed a reply that was sent at `sent`. `interval`: time between beats.
+    /// Records a node's confirmation of the reply sent at `sent`. `interval` is the ping interval.
     ///
-    /// That stands in for one ping only. A node whose own connections fail thus loses contact, although
-    /// other nodes still reach it.
+    /// A confirmation replaces only one ping. A node whose outbound connections fail therefore
+    /// loses contact, even if other nodes still reach it.
     pub fn confirmed(
         &mut self,
         node: NodeId,
@@ -398,8 +404,8 @@ impl SignBook {
         }
     }
 
-    /// What this node finds about another one: as soon as it is clear, and when the time for the answer
-    /// is over.
+    /// Returns the result of an indirect ping, or `None` while it is undecided and has not timed
+    /// out.
     #[must_use]
     pub fn find(&self, question: &Question, now: Instant) -> Option<Finding> {
         let Some(sign) = self.of(question.node) else {
@@ -408,7 +414,7 @@ impl SignBook {
         if sign.is_gone(now) || sign.boot.is_some_and(|other| other != question.boot) {
             return Some(Finding::Gone);
         }
-        // Only what arrives after the question proves life.
+        // Only a message that arrives after the request proves liveness.
         if sign.heard.is_some_and(|heard| heard >= question.asked) {
             return Some(Finding::Heard);
         }
@@ -425,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_counts_only_after_a_reset() {
+    fn refused_connections_prove_a_crash_only_after_a_reset() {
         let now = Instant::now();
         let mut sign = Sign::new(now);
         sign.refusals = 5;
@@ -439,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_answer_a_broken_stream_or_a_delay_ends_the_calm() {
+    fn missed_reply_broken_stream_or_local_delay_ends_the_steady_state() {
         let (start, ms, node) = (Instant::now(), Duration::from_millis, NodeId(2));
         let is_calm = |book: &SignBook, at| book.is_calm(start + ms(at), ms(150));
         let answer = |book: &mut SignBook, at| {
@@ -477,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_one_of_two_nodes_has_each_turn() {
+    fn two_nodes_alternate_their_pings() {
         let turns = |own, other| {
             [7_000, 7_099, 7_230, 7_301].map(|wall| {
                 let wall = Duration::from_millis(wall);
@@ -489,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_is_skipped_only_while_the_other_node_keeps_to_its_turns() {
+    fn ping_is_skipped_only_while_the_peer_pings_on_schedule() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let skips = |book: &SignBook, ms| book.signs[&node].may_skip_ping(INTERVAL, at(ms));
@@ -497,7 +503,7 @@ mod tests {
         assert!(!skips(&taking_turns(start, 150), 300), "its clock differs");
         assert!(
             !skips(&taking_turns(start, 0), 300),
-            "so far that turns meet"
+            "both ping in the same round"
         );
 
         let mut book = taking_turns(start, 100);
@@ -513,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmation_stands_in_for_one_ping_of_the_same_start() {
+    fn confirmation_replaces_one_ping_if_the_boot_id_matches() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let mut book = taking_turns(start, 100);
@@ -522,7 +528,7 @@ mod tests {
             book.confirmed(node, BootId(boot), at(sent), INTERVAL, at(now));
             book.signs[&node].contact()
         };
-        assert_eq!(contact_after(8, 300, 301), Some(at(200)), "another start");
+        assert_eq!(contact_after(8, 300, 301), Some(at(200)), "another boot id");
         assert_eq!(contact_after(7, 310, 302), Some(at(200)), "from the future");
         assert_eq!(contact_after(7, 300, 340), Some(at(300)));
         assert_eq!(
@@ -531,10 +537,13 @@ mod tests {
             "no answer between"
         );
         assert_eq!(book.signs[&node].heard, Some(at(501)));
-        assert!(book.signs[&node].broke.is_some(), "that is the own stream");
+        assert!(
+            book.signs[&node].broke.is_some(),
+            "the outbound stream stays broken"
+        );
     }
 
-    /// An idle node's book. Node 2 has answered a ping of `start` with a promise.
+    /// Builds an idle node's table in which node 2 granted a grace period at `start`.
     fn resting(start: Instant) -> SignBook {
         let mut book = SignBook::default();
         book.set_idle(true);
@@ -545,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_stands_in_for_pings_until_shortly_before_its_end() {
+    fn pings_are_skipped_until_shortly_before_the_grace_period_ends() {
         let (start, node) = (Instant::now(), NodeId(2));
         let at = |ms| start + Duration::from_millis(ms);
         let mut book = resting(start);
@@ -557,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn a_participant_a_question_or_a_broken_stream_ends_a_rest() {
+    fn participant_indirect_ping_or_broken_stream_ends_the_grace_period() {
         let (start, node) = (Instant::now(), NodeId(2));
         let mut books = [resting(start), resting(start), resting(start)];
         books[0].set_idle(false);
@@ -570,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn no_rest_begins_with_an_ailing_node_or_between_rare_pings() {
+    fn grace_period_is_unused_with_an_unhealthy_node_or_a_long_ping_interval() {
         let (start, node) = (Instant::now(), NodeId(2));
         let mut book = resting(start);
         assert!(book.wants_rest(INTERVAL) && !book.wants_rest(INTERVAL * 10));
@@ -581,16 +590,24 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_from_the_end_of_a_promise() {
+    fn silence_counts_from_the_end_of_the_grace_period() {
         let (start, node) = (Instant::now(), NodeId(2));
         let silence = |book: &SignBook| book.silence(&book.signs[&node], start + REST + INTERVAL);
         let mut book = resting(start);
-        assert_eq!(book.promise(node, BootId(8), start), None, "another start");
+        assert_eq!(
+            book.promise(node, BootId(8), start),
+            None,
+            "another boot id"
+        );
         assert_eq!(silence(&book), REST + INTERVAL);
         assert_eq!(book.promise(node, BootId(7), start), Some(REST));
         book.set_idle(false);
         assert_eq!(book.promise(node, BootId(7), start + INTERVAL), None);
-        assert_eq!(silence(&book), INTERVAL, "the first promise still holds");
+        assert_eq!(
+            silence(&book),
+            INTERVAL,
+            "the first grace period still runs"
+        );
 
         let mut next_start = SignBook::default();
         next_start.insert(node, start);
@@ -599,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn only_participants_of_the_own_region_count() {
+    fn is_idle_ignores_participants_of_other_regions() {
         let mut state = crate::fixture::World::new().state;
         assert!(!is_idle(&state));
         state.nodes.remove(&NodeId(1));
@@ -607,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn signs_of_another_start_do_not_count() {
+    fn pings_with_another_boot_id_are_ignored() {
         let now = Instant::now();
         let mut book = SignBook::default();
         book.insert(NodeId(2), now);
@@ -623,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finding_waits_until_it_is_clear() {
+    fn indirect_ping_is_pending_until_evidence_or_timeout() {
         let start = Instant::now();
         let ms = Duration::from_millis;
         let question = |boot| Question {

@@ -1,4 +1,4 @@
-//! Regions that import each other: single cases, and any commands in any order.
+//! Unit and property tests of imports between regions.
 
 mod services;
 
@@ -21,7 +21,7 @@ fn export(site: &Site) -> Batch {
         .expect("has regions")
 }
 
-/// Returns the entries that the import took.
+/// Imports region `from` into region `to`. Returns the number of log entries written.
 fn tell(sites: &mut [Site], from: usize, to: usize) -> usize {
     let (name, batch) = (sites[from].name.clone(), export(&sites[from]));
     sites[to]
@@ -29,7 +29,7 @@ fn tell(sites: &mut [Site], from: usize, to: usize) -> usize {
         .expect("is taken")
 }
 
-/// Imports until nothing changes any more, which must come soon.
+/// Imports between all regions until they converge. Panics after eight rounds.
 fn settle(sites: &mut [Site]) {
     let count = sites.len();
     let pairs = (0..count * count).map(|pair| (pair / count, pair % count));
@@ -41,7 +41,7 @@ fn settle(sites: &mut [Site]) {
             .sum::<usize>()
             == 0
     });
-    assert!(is_calm, "the regions go on writing");
+    assert!(is_calm, "the regions do not converge");
 }
 
 fn three() -> Vec<Site> {
@@ -50,7 +50,7 @@ fn three() -> Vec<Site> {
     sites
 }
 
-/// Participant `a` of room `r` is at node 1, and all regions know.
+/// Returns three converged regions, with participant `a` of room `r` on node 1.
 fn call() -> Vec<Site> {
     let mut sites = three();
     sites[0].done(join("r", "a", 1));
@@ -108,7 +108,7 @@ fn refusal(site: &mut Site, command: impl Into<Command>) -> String {
 }
 
 #[test]
-fn a_third_region_sees_no_departure_whichever_export_of_a_move_comes_first() {
+fn cross_region_move_emits_no_leave_in_any_import_order() {
     for order in [[0, 1], [1, 0]] {
         let mut sites = call();
         assert!(sites[1].resume("r", "a", NodeId(12)));
@@ -134,7 +134,7 @@ fn only_the_serving_region_changes_a_participant() {
         sites[1].apply(rename("a", "x")).result,
         Err(Rejection::StaleEpoch)
     );
-    // Sessions read data blobs with an update that changes nothing.
+    // An update that changes nothing is accepted in any region.
     sites[1].done(rename("a", ""));
 }
 
@@ -154,7 +154,7 @@ fn a_later_join_wins_even_with_a_clock_that_is_behind() {
 }
 
 #[test]
-fn of_two_writes_apart_the_later_wins_and_the_other_is_listed() {
+fn concurrent_writes_keep_the_later_and_record_a_conflict() {
     let mut sites = call();
     sites[0].done(metadata("seen by all"));
     settle(&mut sites);
@@ -200,7 +200,7 @@ fn a_deleted_room_stays_deleted_and_its_name_is_free() {
 }
 
 #[test]
-fn a_client_that_hangs_up_on_an_island_does_not_end_its_successor() {
+fn client_leave_in_an_isolated_region_does_not_end_the_rejoined_session() {
     for (reason, stays) in [
         (LeaveReason::ClientInitiated, true),
         (LeaveReason::ParticipantRemoved, false),
@@ -224,7 +224,7 @@ fn a_client_that_hangs_up_on_an_island_does_not_end_its_successor() {
 }
 
 #[test]
-fn a_region_that_returns_brings_back_an_ended_room_only_if_it_has_clients_in_it() {
+fn returning_region_restores_a_closed_room_only_if_it_has_participants() {
     for was_down in [true, false] {
         let mut sites = call();
         sites[0].done(metadata("old"));
@@ -302,7 +302,7 @@ fn a_large_export_takes_several_entries_and_a_new_leader_writes_none() {
 }
 
 #[test]
-fn two_operators_that_fail_each_others_region_close_none() {
+fn regions_that_mark_each_other_failed_both_stay_open() {
     let mut sites = Site::cluster(2);
     sites[0].done(status("r1", 1, RegionStatus::Failed));
     sites[1].done(status("r0", 1, RegionStatus::Failed));
@@ -322,11 +322,11 @@ fn two_operators_that_fail_each_others_region_close_none() {
 }
 
 #[test]
-fn a_node_id_counts_in_one_region_only() {
+fn node_ids_are_unique_across_regions() {
     let mut sites = three();
     let taken = Command::PutNode(sites[1].node(NodeId(1)));
     assert!(refusal(&mut sites[1], taken).starts_with("node id 1 is in use in region r0"));
-    // Two regions take one id while they do not hear each other.
+    // Two partitioned regions register the same node id.
     for site in &mut sites[..2] {
         site.done(Command::PutNode(site.node(NodeId(99))));
     }
@@ -346,7 +346,7 @@ fn a_node_id_counts_in_one_region_only() {
 }
 
 #[test]
-fn a_seat_is_held_until_its_join_arrives_or_its_time_ends() {
+fn seat_reservation_lasts_until_the_join_or_its_expiry() {
     let mut sites = call();
     let seat = |identity: &str| RegionCommand::ReserveSeat {
         room: "r".into(),
@@ -394,7 +394,7 @@ fn clients_of_a_lost_region_are_sent_to_the_next_closest() {
     assert_eq!(order(&sites[0], "10.1.2.3"), "r2r0");
 }
 
-/// One command in a region, or an import into it. Refusals are part of the game.
+/// Applies one generated command or import to a region. Rejections are ignored.
 fn play(sites: &mut [Site], step: usize, (at, what, choice): (usize, u8, usize)) {
     let identity = ["a", "b", "c"][choice % 3];
     let site = &mut sites[at];
@@ -484,7 +484,7 @@ proptest! {
     }
 
     #[test]
-    fn differences_add_up_to_the_whole_export(steps in steps()) {
+    fn incremental_batches_add_up_to_the_full_export(steps in steps()) {
         let mut sites = three();
         let mut sent = State::default();
         let mut mirror = Mirror::new(sites[0].name.clone(), export(&sites[0]).founding);

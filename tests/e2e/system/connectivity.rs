@@ -311,11 +311,9 @@ async fn client_is_asked_to_resume_when_its_turn_node_dies() -> Result<()> {
         .await?;
     site.cluster.node(1).kill()?;
     // This client is asked by the end of its signal connection.
-    wait(
-        PATIENCE,
-        "the client is asked to resume",
-        || Ok(!guest.is_connected()),
-    )?;
+    wait(PATIENCE, "the client is asked to resume", || {
+        Ok(!guest.is_connected())
+    })?;
     wait(PATIENCE, "the node loss triggers the resume", || {
         Ok(site.cluster.nodes[1]
             .log()

@@ -227,7 +227,11 @@ async fn check(probe: &mut Probe, expected: &Expected, perhaps: &Expected, alive
             let known_entry = known.entries.get(&entry.index);
             known_entry == Some(&(entry.term, entry.text.clone())) || entry.index <= known.purged
         });
-        assert!(known, "entry {}.{} was never written", entry.term, entry.index);
+        assert!(
+            known,
+            "entry {}.{} was never written",
+            entry.term, entry.index
+        );
     }
 }
 
@@ -297,6 +301,10 @@ async fn tamper(draw: &mut Draw<'_>, disk: &SimulatedDisk, seen: &Written) {
     for entry in contents.entries {
         let known = seen.get(&(entry.term, entry.index));
         let known = known.is_some_and(|known| known.contains(&entry.text));
-        assert!(known, "entry {}.{} was never written", entry.term, entry.index);
+        assert!(
+            known,
+            "entry {}.{} was never written",
+            entry.term, entry.index
+        );
     }
 }

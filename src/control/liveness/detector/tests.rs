@@ -1,4 +1,4 @@
-//! Verdicts on a node that the leader does not hear itself.
+//! Tests of failure detection for a node that the leader cannot reach directly.
 
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::id::BootId;
@@ -17,8 +17,8 @@ const CONFIG: FailureConfig = FailureConfig {
     patience: PATIENCE,
 };
 
-/// What the leader decides about node 2, heard `silent` ago on the direct way, `reached` ago by way of node 3,
-/// which hears it.
+/// Returns the leader's decision on node 2, which witness 3 reaches. `silent` and `reached` are the
+/// ages of its last direct and detoured messages.
 fn decide(silent: Duration, reached: Option<Duration>) -> Vec<Step> {
     let start = Instant::now();
     let now = start + silent;
@@ -34,7 +34,7 @@ fn decide(silent: Duration, reached: Option<Duration>) -> Vec<Step> {
     judge.look(&View { now: start, ..view });
     let steps = judge.look(&view);
     let [Step::Ask { case, .. }] = &steps[..] else {
-        panic!("its silence is asked about: {steps:?}");
+        panic!("expected an indirect ping: {steps:?}");
     };
     let mut case = case.clone();
     case.findings.insert(WITNESS, Finding::Heard);
@@ -42,14 +42,14 @@ fn decide(silent: Duration, reached: Option<Duration>) -> Vec<Step> {
 }
 
 #[test]
-fn whoever_is_reached_by_way_of_another_is_not_condemned() {
+fn node_reachable_through_a_detour_is_not_declared_lost() {
     let second = Duration::from_secs(1);
     let steps = decide(PATIENCE * 3, Some(second));
     assert!(matches!(steps[..], [Step::Pause(SUSPECT)]), "{steps:?}");
 }
 
 #[test]
-fn whoever_is_out_of_the_leaders_reach_for_long_is() {
+fn node_unreachable_from_only_the_leader_is_lost_after_the_long_timeout() {
     for reached in [None, Some(PATIENCE)] {
         let steps = decide(PATIENCE * 3, reached);
         assert!(
@@ -68,9 +68,9 @@ fn whoever_is_out_of_the_leaders_reach_for_long_is() {
     assert!(matches!(steps[..], [Step::Pause(SUSPECT)]), "{steps:?}");
 }
 
-/// A witness said that it does not hear the suspect; before the leader decides, the suspect comes back by way of it.
+/// A witness reports the suspect as silent, but detoured traffic arrives before the leader decides.
 #[test]
-fn what_witnesses_found_does_not_outweigh_what_comes_by_way_of_them_since() {
+fn detoured_traffic_overrides_an_earlier_witness_result() {
     let start = Instant::now();
     let now = start + BOUND * 2;
     let mut signs = heard_at(start, [SUSPECT, WITNESS]);
@@ -82,7 +82,7 @@ fn what_witnesses_found_does_not_outweigh_what_comes_by_way_of_them_since() {
     judge.look(&view(start, &signs, all, state));
     let steps = judge.look(&view(now, &signs, all, state));
     let [Step::Ask { case, .. }] = &steps[..] else {
-        panic!("its silence is asked about: {steps:?}");
+        panic!("expected an indirect ping: {steps:?}");
     };
     let mut case = case.clone();
     case.findings.insert(WITNESS, Finding::Silent);
@@ -99,9 +99,10 @@ fn what_witnesses_found_does_not_outweigh_what_comes_by_way_of_them_since() {
     );
 }
 
-/// A node that was lost writes its record again, which the leader applies before it hears the node itself.
+/// A lost node registers again, and the leader applies that entry before the node's first ping
+/// arrives.
 #[test]
-fn silence_from_before_its_return_condemns_nobody() {
+fn silence_before_a_node_registers_again_is_ignored() {
     let start = Instant::now();
     let back = start + PATIENCE * 2;
     let mut signs = heard_at(start, [SUSPECT, WITNESS]);
@@ -136,10 +137,10 @@ fn silence_from_before_its_return_condemns_nobody() {
     assert!(matches!(steps[..], [Step::Ask { .. }]), "{steps:?}");
 }
 
-/// The suspect's lease had ended, it has read the log and serves again: what witnesses found before condemns
-/// nobody, and neither does the silence that the judge remembers.
+/// The suspect recovers from an expired lease. Earlier silence and witness results must not get it
+/// declared lost.
 #[test]
-fn findings_from_before_a_return_condemn_nobody() {
+fn witness_results_from_an_earlier_liveness_epoch_are_ignored() {
     let start = Instant::now();
     let now = start + BOUND;
     let mut signs = heard_at(start, [SUSPECT, WITNESS]);
@@ -154,15 +155,15 @@ fn findings_from_before_a_return_condemn_nobody() {
     judge.look(&view(start, &signs, &voters, &before));
     let steps = judge.look(&view(now, &signs, &voters, &before));
     let [Step::Ask { case, .. }] = &steps[..] else {
-        panic!("its silence is asked about: {steps:?}");
+        panic!("expected an indirect ping: {steps:?}");
     };
     let mut case = case.clone();
     case.findings.insert(WITNESS, Finding::Silent);
     let condemned = judge.judge(&view(now, &signs, &voters, &before), case.clone());
     let [Step::Condemn { stint, cause, .. }] = condemned[..] else {
-        panic!("it is silent to both: {condemned:?}");
+        panic!("expected a loss: {condemned:?}");
     };
-    // The verdict comes to the log behind the return: it is void.
+    // The loss is proposed after the node's return, so its epoch is stale.
     let refused = world.refuse(Command::NodeLostIn {
         node,
         stint,

@@ -1,4 +1,4 @@
-//! A node that its leader hears by way of another one only.
+//! Tests of self-fencing and recovery.
 
 use flotilla_model::command::Command;
 
@@ -18,8 +18,8 @@ const fn config() -> GuardConfig {
     }
 }
 
-/// What a node does in the end that has had no direct answer of the leader for `since`, while node 3 answers, and
-/// by way of that the leader up to `echoed` ago.
+/// Runs a node for `since` with direct responses from node 3 only, and returns its first action.
+/// Detoured responses from the leader stop `echoed` before the end.
 fn look(since: Duration, echoed: Option<Duration>) -> Deed {
     let start = Instant::now();
     let now = start + since;
@@ -28,7 +28,7 @@ fn look(since: Duration, echoed: Option<Duration>) -> Deed {
     let world = World::new();
     let mut guard = Guard::new(config(), Lease::new(start), start);
     let voters = BTreeSet::from([leader, NodeId(2), other]);
-    // It holds its lease at first.
+    // The node starts with a valid lease.
     guard.look(&view(start, &signs, &voters, &world.state), Ailment::None);
     assert!(guard.returned(&view(start, &signs, &voters, &world.state)));
     let mut at = start;
@@ -45,7 +45,7 @@ fn look(since: Duration, echoed: Option<Duration>) -> Deed {
 }
 
 #[test]
-fn contact_with_the_leader_may_lead_by_way_of_another() {
+fn detoured_contact_with_the_leader_keeps_the_lease() {
     assert_eq!(look(BOUND / 2, None), Deed::None);
     assert_eq!(look(LOST_AFTER, Some(BOUND)), Deed::None);
     assert!(matches!(look(LOST_AFTER, None), Deed::Lapsed(_)));
@@ -53,9 +53,9 @@ fn contact_with_the_leader_may_lead_by_way_of_another() {
     assert!(matches!(look(LOST_AFTER, late), Deed::Lapsed(_)));
 }
 
-/// A node that nobody answers asks its clients to go elsewhere, once more if they stay, and not when it serves again.
+/// An isolated node asks its clients to resume elsewhere at most twice per lease expiry.
 #[test]
-fn a_lease_that_stays_lapsed_keeps_no_clients() {
+fn clients_are_redirected_while_the_lease_stays_expired() {
     let start = Instant::now();
     let (leader, other) = (NodeId(1), NodeId(3));
     let voters = BTreeSet::from([leader, NodeId(2), other]);
@@ -76,7 +76,7 @@ fn a_lease_that_stays_lapsed_keeps_no_clients() {
         }
         Deed::None
     };
-    // It has no lease yet, and nobody to send away.
+    // Before its first lease, the node has no clients to redirect.
     assert_eq!(look(BOUND * 2, false, &mut guard), Deed::None);
     assert_eq!(look(BOUND * 2 + AWAY_AFTER, false, &mut guard), Deed::None);
     let begun = BOUND * 3 + AWAY_AFTER;
@@ -90,17 +90,16 @@ fn a_lease_that_stays_lapsed_keeps_no_clients() {
     assert_eq!(look(away + BOUND, false, &mut guard), Deed::None);
     assert_eq!(look(away + AGAIN, false, &mut guard), Deed::SendAway);
     let stay = away + AGAIN * 2;
-    assert_eq!(look(stay, false, &mut guard), Deed::None, "nobody else is");
+    assert_eq!(look(stay, false, &mut guard), Deed::None, "only twice");
     assert_eq!(look(stay + BOUND, true, &mut guard), Deed::None);
     let again = stay + BOUND * 2;
     assert!(matches!(look(again, false, &mut guard), Deed::Lapsed(_)));
     assert_eq!(look(again + BOUND, false, &mut guard), Deed::None);
 }
 
-/// A node is unwell, others take it for lost, and it is well again: it comes back, later where it was handed over for
-/// being unwell.
+/// Recovery is delayed only if the health fault was the cause of the loss.
 #[test]
-fn whoever_is_well_again_comes_back() {
+fn lost_node_recovers_once_it_is_healthy() {
     for (cause, after) in [
         (LossCause::Unreachable, Duration::from_millis(50)),
         (LossCause::Stalled, WELL_FOR),

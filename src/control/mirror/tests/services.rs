@@ -1,4 +1,4 @@
-//! Agents, webhooks and forwards across regions: single cases, and any commands in any order.
+//! Unit and property tests of agents, webhooks and forwarded participants across regions.
 
 use flotilla_model::agent::{AgentCommand, JobPhase, JobUpdate};
 use flotilla_model::extension::ExtensionChange;
@@ -26,7 +26,7 @@ fn phases(site: &Site) -> Vec<JobPhase> {
 }
 
 #[test]
-fn each_event_is_queued_by_one_region() {
+fn each_webhook_event_is_queued_by_exactly_one_region() {
     let mut sites = watched();
     let home = sites[1].nodes[0].0;
     for (at, command) in [
@@ -54,7 +54,7 @@ fn each_event_is_queued_by_one_region() {
 }
 
 #[test]
-fn a_job_goes_to_another_regions_worker_and_outlives_its_own_region() {
+fn job_on_a_remote_worker_survives_the_loss_of_its_region() {
     let mut sites = call();
     connect(&mut sites[1], "w");
     sites[0].done(dispatch("r"));
@@ -86,7 +86,7 @@ fn a_job_goes_to_another_regions_worker_and_outlives_its_own_region() {
 }
 
 #[test]
-fn any_region_shows_and_ends_a_forward() {
+fn forwarded_participant_is_visible_and_removable_in_any_region() {
     let mut sites = call();
     sites[0].done(forward("r", "a", "s"));
     sites[0].done(publish("r", "a", track("TR_a")));
