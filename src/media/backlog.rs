@@ -1,4 +1,4 @@
-//! Counts the data that one client has sent and its readers have not taken yet.
+//! Counts the data-channel bytes that a client has sent and that are still queued for receivers.
 //!
 //! ```text
 //! sender ─ Event::Data with a Share ─► sessions, hub, links ─► Command::SendData with it ─► readers
@@ -6,21 +6,21 @@
 //!    └─ SCTP window, reduced by the Backlog ◄─ a message counts until its last Share is dropped ┘
 //! ```
 //!
-//! The sender's SCTP window shrinks as the backlog grows (`peer/sctp/brake`). So a client that
-//! sends faster than others read is slowed down, and no queue on the way grows.
+//! The sender's SCTP receive window shrinks as its backlog grows. This backpressure slows a client
+//! that sends faster than others read, and bounds every queue in between.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Added to the length of each message: small messages take memory and time as well.
+/// Per-message overhead in bytes, because small messages also cost memory and CPU.
 const MESSAGE_BYTES: usize = 256;
 
-/// The sum of a client's messages that are on their way. Cheap to clone.
+/// The total size of one client's messages that are queued for receivers. Cheap to clone.
 #[derive(Clone, Default, Debug)]
 pub struct Backlog(Arc<AtomicUsize>);
 
 impl Backlog {
-    /// Bytes at which the client's window is closed.
+    /// Backlog in bytes at which the client's SCTP window closes.
     pub const FULL: usize = 256 * 1024;
 
     /// Counts a message of this length until the share and all its clones are dropped.
@@ -34,21 +34,20 @@ impl Backlog {
         }))
     }
 
-    /// Keeps the client's window closed as long as the share exists.
+    /// Closes the client's SCTP window until the returned share is dropped.
     #[must_use]
     pub fn stop(&self) -> Share {
         self.add(Self::FULL)
     }
 
-    /// Bytes that are on their way.
+    /// Returns the queued bytes, including per-message overhead.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// One message's part of a [`Backlog`]. Every queue that holds the message for a reader keeps a
-/// clone.
+/// Guard that counts one message in a [`Backlog`]. Each queue that holds the message keeps a clone.
 #[derive(Clone, Debug)]
 pub struct Share(Arc<Part>);
 
@@ -77,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_counts_until_its_last_reader_has_it() {
+    fn message_counts_until_its_last_share_is_dropped() {
         let backlog = Backlog::default();
         let (one, other) = (backlog.add(1000), backlog.add(0));
         let reader = one.clone();

@@ -1,7 +1,6 @@
-//! What the router has to know of a payload: where frames start, which are key frames, and the
-//! counters that must stay contiguous for a subscriber.
+//! Inspects RTP payloads for frame starts, key frames and the counters that forwarding rewrites.
 //!
-//! Fed by `receive` with every new packet; the findings are stored beside it in the packet ring.
+//! `receive` inspects each new packet once and stores the result with it in the packet ring.
 
 pub mod h264;
 pub mod opus;
@@ -11,11 +10,11 @@ pub mod vp8;
 
 use flotilla_model::unit::Size;
 
-/// Codecs that are told apart. Others are forwarded unseen.
+/// A payload format. Unrecognized formats are forwarded without inspection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum Codec {
-    /// Audio or data without special treatment; every packet is a place to start.
+    /// Any other format. A subscriber can start at any packet.
     Other = 0,
     /// Opus (RFC 7587).
     Opus = 1,
@@ -27,12 +26,12 @@ pub enum Codec {
     Vp9 = 4,
     /// AV1 (AOM RTP specification); whole streams only.
     Av1 = 5,
-    /// Opus in RED (RFC 2198), as negotiated only: what is stored and relayed is Opus.
+    /// Opus in RED (RFC 2198). Used towards clients only: nodes store and relay plain Opus.
     Red = 6,
 }
 
 impl Codec {
-    /// By MIME type, in any case.
+    /// Returns the codec for a MIME type, ignoring case.
     #[must_use]
     pub fn from_mime(mime: &str) -> Self {
         let known = [
@@ -49,7 +48,7 @@ impl Codec {
             .map_or(Self::Other, |(_, codec)| codec)
     }
 
-    /// By the number it has on relays.
+    /// Returns the codec for its number in relay messages.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         [
@@ -64,28 +63,29 @@ impl Codec {
         .find(|codec| *codec as u8 == number)
     }
 
-    /// A subscriber can start at key frames only.
+    /// Returns whether a subscriber must start at a key frame.
     #[must_use]
     pub fn has_key_frames(self) -> bool {
         !matches!(self, Self::Opus | Self::Red | Self::Other)
     }
 }
 
-/// What a payload turned out to be.
+/// Frame metadata parsed from one RTP payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Inspection {
-    /// Belongs to a key frame, as far as this packet shows: its first packet does, others may not.
+    /// Whether the payload is identifiable as part of a key frame. May be false after the frame's
+    /// first packet.
     pub is_key_frame: bool,
-    /// Is certainly the first packet of a frame. Without it the frame's start is found by the
-    /// timestamp of the packet before.
+    /// Whether the payload marks the start of a frame. If not, the ring finds the start by
+    /// comparing RTP timestamps.
     pub is_frame_start: bool,
-    /// Picture size, where the first packet of a key frame says it.
+    /// Picture size, if this packet starts a key frame that declares it.
     pub size: Option<Size>,
     /// VP8's payload descriptor.
     pub vp8: Option<vp8::Descriptor>,
 }
 
-/// Looks at a payload.
+/// Parses the frame metadata of a payload.
 #[must_use]
 pub fn inspect(codec: Codec, payload: &[u8]) -> Inspection {
     match codec {
@@ -101,7 +101,7 @@ pub fn inspect(codec: Codec, payload: &[u8]) -> Inspection {
     }
 }
 
-/// RFC 9628 §4.2: bit P (inter-picture predicted) is clear and bit B (start of frame) is set.
+/// A VP9 key frame has bit P (predicted) clear and bit B (start of frame) set (RFC 9628 §4.2).
 fn inspect_vp9(payload: &[u8]) -> Inspection {
     let first = payload.first().copied().unwrap_or(0x40);
     let is_frame_start = first & 0x08 != 0;
@@ -112,7 +112,7 @@ fn inspect_vp9(payload: &[u8]) -> Inspection {
     }
 }
 
-/// AV1 aggregation header: bit N (first packet of a coded video sequence), bit Z (continues).
+/// An AV1 key frame has bit N (new coded video sequence) set and bit Z (later fragment) clear.
 fn inspect_av1(payload: &[u8]) -> Inspection {
     let first = payload.first().copied().unwrap_or(0x80);
     let is_key_frame = first & 0x88 == 0x08;
@@ -129,7 +129,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn names_and_numbers_are_one_to_one() {
+    fn codec_is_parsed_from_relay_number_and_mime_type() {
         for number in 0..6 {
             let codec = Codec::from_number(number).expect("in range");
             assert_eq!(codec as u8, number);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn key_frames_of_vp9_and_av1() {
+    fn detects_vp9_and_av1_key_frames() {
         assert!(inspect(Codec::Vp9, &[0x8c, 1]).is_key_frame);
         assert!(!inspect(Codec::Vp9, &[0xcc, 1]).is_key_frame);
         assert!(!inspect(Codec::Vp9, &[0x84, 1]).is_key_frame);

@@ -1,6 +1,6 @@
-//! Datagrams in a byte stream: RFC 4571 §2 for ICE over TCP, RFC 8656 §12.5 for TURN.
+//! Frames datagrams in a byte stream: RFC 4571 §2 for ICE over TCP, RFC 8656 §12.5 for TURN.
 //!
-//! The shell keeps the bytes that it has read, and asks here where the next frame is. Nothing is kept here.
+//! This module is stateless. The caller owns the read buffer.
 
 use std::ops::Range;
 
@@ -8,10 +8,10 @@ use rtc_stun::message::{MAGIC_COOKIE, MESSAGE_HEADER_SIZE};
 
 use crate::discard::Discard;
 
-/// Longest frame: a datagram that fits Ethernet, with room for TURN's headers.
+/// Maximum frame length in bytes: an Ethernet-sized datagram plus TURN headers.
 pub const FRAME_LEN_MAX: usize = 2048;
 
-/// How a stream is cut into frames.
+/// The framing protocol of a TCP stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Framing {
     /// Two bytes of length before each datagram.
@@ -20,21 +20,21 @@ pub enum Framing {
     Turn,
 }
 
-/// A whole frame at the start of some bytes.
+/// The position of the first complete frame in a buffer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame {
-    /// The datagram or TURN message.
+    /// Byte range of the datagram or TURN message.
     pub content: Range<usize>,
-    /// Where the next frame begins.
+    /// Offset of the next frame.
     pub end: usize,
 }
 
 impl Framing {
-    /// Tells from a stream's first bytes what it is: both kinds begin with a STUN request. `None` while
-    /// there are too few.
+    /// Detects the framing from the STUN request that opens a stream. Returns `None` if more bytes
+    /// are needed.
     ///
     /// # Errors
-    /// [`Discard::UnknownProtocol`].
+    /// [`Discard::UnknownProtocol`] if the stream does not start with STUN.
     pub fn detect(bytes: &[u8]) -> Result<Option<Self>, Discard> {
         let cookie = MAGIC_COOKIE.to_be_bytes();
         match bytes.get(4..10) {
@@ -45,10 +45,10 @@ impl Framing {
         }
     }
 
-    /// The first frame; `None` while it is not whole.
+    /// Returns the first frame, or `None` if it is incomplete.
     ///
     /// # Errors
-    /// The frame is longer than [`FRAME_LEN_MAX`], or is none. The stream cannot be read further.
+    /// The frame is invalid or exceeds [`FRAME_LEN_MAX`]. The stream cannot be read further.
     pub fn next(self, bytes: &[u8]) -> Result<Option<Frame>, Discard> {
         let len = |high, low| usize::from(u16::from_be_bytes([high, low]));
         let content = match (self, bytes) {
@@ -71,7 +71,7 @@ impl Framing {
     }
 }
 
-/// Appends a datagram with its length before it.
+/// Appends a datagram with its two-byte length prefix.
 pub fn write_prefixed(datagram: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&(datagram.len() as u16).to_be_bytes());
     out.extend_from_slice(datagram);
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_found_only_when_it_is_whole() {
+    fn next_returns_only_complete_frames() {
         for (framing, bytes, content) in [
             (Framing::Ice, &[0, 3, 7, 8, 9][..], 2..5),
             (Framing::Ice, &[0, 0], 2..2),
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_frame_is_refused_by_its_header() {
+    fn oversized_frame_is_rejected_from_its_header() {
         assert_eq!(Framing::Ice.next(&[8, 1]), Err(Discard::TooLarge));
         assert_eq!(Framing::Turn.next(&[0x40, 0, 8, 0]), Err(Discard::TooLarge));
     }

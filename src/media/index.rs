@@ -1,7 +1,7 @@
 //! Hash tables for small trusted keys on the hot path: peer ids, SSRCs, track hashes.
 //!
-//! One multiplication instead of SipHash. Where a client chooses the keys (SSRCs), the table it can
-//! fill is its own and its size is limited, so that collisions cost nobody else anything.
+//! The hash is one multiplication instead of SipHash. Tables with client-chosen keys (SSRCs) are
+//! per client and bounded, which limits the cost of deliberate collisions.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consecutive_ids_spread_over_both_ends_of_the_hash() {
+    fn consecutive_ids_vary_high_and_low_hash_bits() {
         let hash = |value: u64| {
             let mut hasher = IdHasher::default();
             hasher.write_u64(value);

@@ -1,27 +1,28 @@
-//! What waits for a TCP connection, and what is dropped when its client reads too slowly.
+//! The send queue of a TCP connection, with a drop policy for slow clients.
 //!
 //! ```text
 //! push ─┬─ the socket keeps up ────────────┬─► ready ─► socket
 //!       └─ it does not ─► audio, video ────┘   audio first
 //! ```
-//! The shell keeps the kernel's own queue short, so that old packets are still here to be dropped.
+//! The caller keeps the kernel's send buffer short, so that stale packets can still be dropped
+//! here.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Bytes after which no further packet joins a write. They can no longer be dropped.
+/// Target size in bytes of one socket write. Packets in the write buffer can no longer be dropped.
 const WRITE_BYTES: usize = 8 * 1024;
-/// Wait of a video packet at which the connection is congested. Less would take a key frame on a slow
-/// line for congestion.
+/// Video queueing delay that signals congestion. A lower value would trigger on a single key frame
+/// over a slow link.
 const VIDEO_WAIT_MAX: Duration = Duration::from_millis(700);
-/// Longest wait of any packet.
+/// Maximum queueing delay of any packet.
 const WAIT_MAX: Duration = Duration::from_millis(1200);
-/// How long video is dropped after congestion: until its sender has heard of that, also at another node.
+/// How long video is dropped after congestion. Covers the time to notify a sender on another node.
 const VIDEO_PAUSE: Duration = Duration::from_millis(400);
-/// Packets in each of the two queues. A full one is treated as one that has waited too long.
+/// Maximum number of packets per queue. Overflow is handled like excessive delay.
 const PACKETS_MAX: usize = 1024;
 
-/// The place of a video packet in its stream.
+/// The SSRC and marker bit of a video packet, used to drop whole frames.
 #[derive(Clone, Copy, Debug)]
 pub struct VideoPart {
     ssrc: [u8; 4],
@@ -29,7 +30,7 @@ pub struct VideoPart {
 }
 
 impl VideoPart {
-    /// Reads an SRTP packet's header, which is in the clear.
+    /// Parses the unencrypted header of an SRTP packet.
     #[must_use]
     pub fn of(packet: &[u8]) -> Option<Self> {
         let header = packet.first_chunk::<12>()?;
@@ -39,11 +40,11 @@ impl VideoPart {
         })
     }
 
-    /// Keeps `begun` a list of the streams whose last packet did not end a frame.
-    fn note(self, begun: &mut Vec<[u8; 4]>) {
-        begun.retain(|ssrc| *ssrc != self.ssrc);
+    /// Updates `open_frames`, the list of SSRCs whose last packet did not end a frame.
+    fn update_open_frames(self, open_frames: &mut Vec<[u8; 4]>) {
+        open_frames.retain(|ssrc| *ssrc != self.ssrc);
         if !self.ends_frame {
-            begun.push(self.ssrc);
+            open_frames.push(self.ssrc);
         }
     }
 }
@@ -54,25 +55,25 @@ struct Queued {
     bytes: Vec<u8>,
 }
 
-/// What an outbox has given up.
+/// The packets that an [`Outbox`] dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Losses {
-    /// Video has waited too long: its sender is to pause, and to go on with a key frame.
+    /// Whether video exceeded its queueing delay. The sender must pause and resume at a key frame.
     pub is_congested: bool,
-    /// Video packets.
+    /// Number of dropped video packets.
     pub video: usize,
-    /// Audio, data, RTCP and STUN packets.
+    /// Number of dropped audio, data, RTCP and STUN packets.
     pub other: usize,
 }
 
-/// See the module's documentation.
+/// A bounded TCP send queue that gives video the lowest priority.
 #[derive(Default)]
 pub struct Outbox {
     ready: Vec<u8>,
     is_blocked: bool,
     other: VecDeque<Queued>,
     video: VecDeque<Queued>,
-    begun: Vec<[u8; 4]>,
+    open_frames: Vec<[u8; 4]>,
     paused_until: Option<Instant>,
     losses: Losses,
 }
@@ -96,7 +97,7 @@ impl Outbox {
         };
         if !self.is_blocked && queue.is_empty() && self.ready.len() < WRITE_BYTES {
             if let Some(part) = video {
-                part.note(&mut self.begun);
+                part.update_open_frames(&mut self.open_frames);
             }
             return write(&mut self.ready);
         }
@@ -110,14 +111,14 @@ impl Outbox {
         self.expire(now);
     }
 
-    /// Queues an answer of TURN, which clients on TCP never ask for twice. Returns `false` if the client
-    /// asks on without reading.
+    /// Queues a TURN response. It is never dropped, because TCP clients do not retransmit requests.
+    /// Returns `false` if the write buffer exceeds its limit.
     pub fn push_reply(&mut self, reply: &[u8]) -> bool {
         self.ready.extend_from_slice(reply);
         self.ready.len() < 4 * WRITE_BYTES
     }
 
-    /// The bytes to write next; empty if nothing waits.
+    /// Returns the bytes to write next, or an empty slice if nothing is queued.
     pub fn ready(&mut self) -> &[u8] {
         self.is_blocked = false;
         if self.ready.is_empty() {
@@ -125,7 +126,7 @@ impl Outbox {
                 && let Some(packet) = self.other.pop_front().or_else(|| self.video.pop_front())
             {
                 if let Some(part) = packet.video {
-                    part.note(&mut self.begun);
+                    part.update_open_frames(&mut self.open_frames);
                 }
                 self.ready.extend_from_slice(&packet.bytes);
             }
@@ -133,48 +134,49 @@ impl Outbox {
         &self.ready
     }
 
-    /// The socket took this many bytes of [`Self::ready`].
+    /// Removes `bytes` written bytes from the front of [`Self::ready`].
     pub fn consume(&mut self, bytes: usize) {
         self.ready.drain(..bytes);
     }
 
-    /// The socket takes nothing until the next call of [`Self::ready`].
+    /// Marks the socket as unwritable until the next call of [`Self::ready`].
     pub fn block(&mut self) {
         self.is_blocked = true;
     }
 
-    /// Whether [`Self::block`] holds.
+    /// Returns whether the socket is marked as unwritable.
     #[must_use]
     pub const fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 
-    /// Drops what is too old. Returns all losses since the last call. To be called ten times a second.
+    /// Drops expired packets and returns the losses since the last call. Call this every 100 ms.
     pub fn take_losses(&mut self, now: Instant) -> Losses {
         self.expire(now);
         std::mem::take(&mut self.losses)
     }
 
     fn expire(&mut self, now: Instant) {
-        let is_over = |queue: &VecDeque<Queued>, wait| {
+        let exceeds_limit = |queue: &VecDeque<Queued>, wait| {
             queue.len() > PACKETS_MAX || queue.front().is_some_and(|first| first.at + wait <= now)
         };
-        if is_over(&self.video, VIDEO_WAIT_MAX) {
+        if exceeds_limit(&self.video, VIDEO_WAIT_MAX) {
             self.losses.is_congested = true;
             self.paused_until = Some(now + VIDEO_PAUSE);
-            // Only a frame whose first part is on its way is completed.
-            let (before, mut begun) = (self.video.len(), self.begun.clone());
+            // Keep only the packets that complete a partly written frame.
+            let (before, mut open_frames) = (self.video.len(), self.open_frames.clone());
             self.video.retain(|packet| {
-                let part = packet.video.filter(|part| begun.contains(&part.ssrc));
-                part.map(|part| part.note(&mut begun)).is_some()
+                let part = packet.video.filter(|part| open_frames.contains(&part.ssrc));
+                part.map(|part| part.update_open_frames(&mut open_frames))
+                    .is_some()
             });
-            if is_over(&self.video, WAIT_MAX) {
+            if exceeds_limit(&self.video, WAIT_MAX) {
                 self.video.clear();
-                self.begun.clear();
+                self.open_frames.clear();
             }
             self.losses.video += before - self.video.len();
         }
-        while is_over(&self.other, WAIT_MAX) {
+        while exceeds_limit(&self.other, WAIT_MAX) {
             self.other.pop_front();
             self.losses.other += 1;
         }
@@ -185,7 +187,8 @@ impl Outbox {
 mod tests {
     use super::*;
 
-    /// A full stop is audio. Letters are video, and a capital ends a frame.
+    /// Pushes one packet per character: `.` is audio, a letter is video, and a capital ends a
+    /// frame.
     fn push(outbox: &mut Outbox, now: Instant, packets: &str) {
         for byte in packets.bytes() {
             let part = VideoPart {
@@ -196,7 +199,7 @@ mod tests {
         }
     }
 
-    /// What a client reads after a stall of this length in the middle of a frame, and what it has lost.
+    /// Blocks the socket mid-frame for `stall`. Returns the packets delivered and the losses.
     fn after_stall(stall: Duration) -> (String, Losses) {
         let (start, mut outbox) = (crate::test_epoch(), Outbox::default());
         push(&mut outbox, start, "aAb");
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn audio_goes_first_and_video_is_dropped_in_whole_frames() {
+    fn audio_has_priority_and_video_is_dropped_in_whole_frames() {
         let lost = |video, other| Losses {
             is_congested: video > 0,
             video,
@@ -228,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_reads_nothing_takes_bounded_memory() {
+    fn memory_is_bounded_when_client_never_reads() {
         let (now, mut outbox) = (crate::test_epoch(), Outbox::default());
         push(&mut outbox, now, &"a.".repeat(20_000));
         assert_eq!(

@@ -1,28 +1,28 @@
-//! The way between a shard and one client: a UDP socket, a TCP connection, a TURN allocation or another node.
+//! The network path between a shard and a client: UDP, TCP, a TURN allocation or a proxying node.
 //!
-//! The shell names the path of each datagram that it hands to the engine, and sends each queued datagram
-//! on the path that it names. ICE, the tables and the router compare paths and never look into them.
+//! The shard tags each received datagram with its path, and sends each queued datagram on its path.
+//! ICE, the lookup tables and the router treat paths as opaque keys.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-/// Number of a shard's own end of a path. With the client's address, it names the path to other nodes.
-/// 0 is the main UDP socket.
+/// Index of a path's local endpoint; 0 is the main UDP socket. Together with the client's address,
+/// it identifies the path to other nodes.
 pub type Local = u16;
 
-/// UDP sockets of addresses that move between nodes.
-pub const MOVING: RangeInclusive<Local> = 1..=191;
-/// UDP sockets of the host's further addresses.
+/// Endpoint indexes of UDP sockets bound to floating IPs.
+pub const FLOATING: RangeInclusive<Local> = 1..=191;
+/// Endpoint indexes of UDP sockets bound to the host's additional addresses.
 pub const FIXED: RangeInclusive<Local> = 192..=223;
-/// The peers of a TURN allocation.
+/// Endpoint indexes of the peers of a TURN allocation.
 pub(crate) const TURN: RangeInclusive<Local> = 224..=254;
 const TCP: Local = 255;
 
-/// A client's connection to this node. No two open ones have the same.
+/// Identifies a client connection. Unique among this node's open connections.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ConnectionId(pub u32);
 
-/// What carries TURN between client and node (RFC 8656 §3.1).
+/// The transport between a TURN client and this node (RFC 8656 §3.1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Carrier {
     /// UDP.
@@ -42,18 +42,18 @@ pub enum PathKind {
     Tcp(ConnectionId),
     /// A TURN allocation. The client's address is the relayed one.
     Turn {
-        /// The connection that has the allocation.
+        /// The connection that owns the allocation.
         connection: ConnectionId,
-        /// Which of the allocation's peers the client talks to.
+        /// Index of the allocation's peer address that the client sends to.
         peer: u8,
         /// The connection's protocol.
         carrier: Carrier,
     },
-    /// A path at another node, which passes the datagrams on.
+    /// A path that ends at another node, which proxies the datagrams.
     Proxied {
-        /// That node's slot in this engine.
+        /// The proxying node's slot in this engine.
         proxy: u8,
-        /// The path's [`Local`] there.
+        /// The path's [`Local`] index on the proxying node.
         local: u8,
     },
 }
@@ -75,7 +75,7 @@ impl PathKind {
         "other-node",
     ];
 
-    /// Its name in metrics and in the admin API.
+    /// Returns the label used in metrics and in the admin API.
     #[must_use]
     pub const fn name(self) -> &'static str {
         Self::NAMES[match self {
@@ -86,7 +86,7 @@ impl PathKind {
         }]
     }
 
-    /// Its number; `None` if it is another node's.
+    /// Returns the local endpoint index, or `None` for a proxied path.
     #[must_use]
     pub const fn local(self) -> Option<Local> {
         match self {
@@ -97,7 +97,7 @@ impl PathKind {
         }
     }
 
-    /// Whether it ends in a connection, here or at another node.
+    /// Returns whether the client uses TCP or TURN, directly or through a proxying node.
     #[must_use]
     pub const fn is_connection(self) -> bool {
         match self {

@@ -1,42 +1,45 @@
-//! Whether others hear this node, as far as it can know.
+//! Tracks when the cluster last acknowledged this node.
+//!
+//! The node writes the timestamp. SCTP reads it to keep withholding acknowledgements while the node
+//! may be partitioned.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// When this node was last known to be heard by those who decide. Cheap to clone; a look costs one
-/// atomic load.
+/// The send time of this node's latest message that the cluster acknowledged. Cheap to clone; a
+/// read costs one atomic load.
 #[derive(Clone, Debug)]
-pub struct Reach {
+pub struct Reachability {
     base: Instant,
     /// Nanoseconds after `base`.
-    heard: Arc<AtomicU64>,
+    confirmed: Arc<AtomicU64>,
 }
 
-impl Reach {
-    /// Nobody has heard this node yet.
+impl Reachability {
+    /// Creates a tracker with no acknowledgement.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
             base: now,
-            heard: Arc::new(AtomicU64::new(0)),
+            confirmed: Arc::new(AtomicU64::new(0)),
         }
     }
 
-    /// Others heard what this node sent at this time.
-    pub fn heard(&self, sent: Instant) {
-        self.heard.store(self.nanos(sent), Ordering::Relaxed);
+    /// Records that the cluster acknowledged a message sent at `sent`.
+    pub fn confirm(&self, sent: Instant) {
+        self.confirmed.store(self.nanos(sent), Ordering::Relaxed);
     }
 
-    /// There is nobody who would have to hear this node.
-    pub fn alone(&self) {
-        self.heard.store(u64::MAX, Ordering::Relaxed);
+    /// Marks this node as always reachable, because no other node needs to acknowledge it.
+    pub fn set_standalone(&self) {
+        self.confirmed.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// Whether others have heard something that was sent at this time or later.
+    /// Returns whether the cluster acknowledged a message sent at or after `at`.
     #[must_use]
-    pub fn is_heard_since(&self, at: Instant) -> bool {
-        self.nanos(at) <= self.heard.load(Ordering::Relaxed)
+    pub fn is_confirmed_since(&self, at: Instant) -> bool {
+        self.nanos(at) <= self.confirmed.load(Ordering::Relaxed)
     }
 
     fn nanos(&self, at: Instant) -> u64 {
@@ -50,16 +53,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_newer_than_the_last_answer_is_in_doubt() {
+    fn reachability_is_confirmed_up_to_the_last_acknowledgement() {
         let start = crate::test_epoch();
-        let reach = Reach::new(start);
+        let reach = Reachability::new(start);
         let at = |ms: u64| start + Duration::from_millis(ms);
-        assert!(!reach.is_heard_since(at(1)));
-        reach.heard(at(50));
-        assert!(reach.is_heard_since(at(50)) && !reach.is_heard_since(at(51)));
-        reach.alone();
-        assert!(reach.is_heard_since(at(1_000_000)));
-        reach.heard(at(60));
-        assert!(reach.is_heard_since(at(60)) && !reach.is_heard_since(at(61)));
+        assert!(!reach.is_confirmed_since(at(1)));
+        reach.confirm(at(50));
+        assert!(reach.is_confirmed_since(at(50)) && !reach.is_confirmed_since(at(51)));
+        reach.set_standalone();
+        assert!(reach.is_confirmed_since(at(1_000_000)));
+        reach.confirm(at(60));
+        assert!(reach.is_confirmed_since(at(60)) && !reach.is_confirmed_since(at(61)));
     }
 }

@@ -1,5 +1,4 @@
-//! Received streams: from parsed packets to a ring of distinct, numbered packets, with repair and
-//! feedback towards whoever sends them.
+//! The RTP receive path: deduplicates and stores packets, and generates feedback for their sender.
 //!
 //! ```text
 //! router → demux (ssrc, mid, rid → layer) → stream → ring → forward

@@ -1,5 +1,5 @@
-//! The sending side of a subscription beyond its newest packet: what was sent under which number,
-//! retransmissions, reports, and how much a subscriber's path can take.
+//! Per-subscriber send state: sequence number mapping, retransmissions, RTCP reports and congestion
+//! control.
 //!
 //! ```text
 //! forward::subscription ─ segment (numbers) ─ history ← NACK → retransmit

@@ -1,15 +1,15 @@
-//! The moments at which an engine does its periodic work.
+//! The engine's periodic tick.
 //!
-//! The router's timers and the checkpoints of all peers share them, because waking up for one peer
-//! costs more than the work for it.
+//! The router's timers and all peers' checkpoints share one tick, because a wakeup costs more than
+//! one peer's work.
 
 use std::time::{Duration, Instant};
 
-/// Time between ticks. Arrival feedback goes out with each: publishers' estimators want 20–100 ms.
+/// Tick interval. Each tick sends TWCC feedback, which publishers need every 20–100 ms.
 pub(crate) const TICK: Duration = Duration::from_millis(50);
 
-/// How much too early a tick may run, on a shard that is awake: a frame's time at 30 per second.
-/// Two ticks are then 15 to 85 ms apart.
+/// How early a tick may run if the shard is already awake: one frame at 30 fps. Ticks are then 15
+/// to 85 ms apart.
 pub(crate) const LEAD: Duration = Duration::from_millis(35);
 
 /// The last tick at or before `now`, of an engine that started at `epoch`.

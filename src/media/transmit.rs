@@ -1,12 +1,12 @@
-//! Datagrams on their way out: one arena that the engine fills and the shell empties.
+//! The queue of outgoing datagrams, stored in one preallocated arena.
 //!
-//! Filled by the engine (sealed media, RTCP, STUN, DTLS, relay packets), read by the shard thread,
-//! which groups neighbours with the same destination into GSO messages and sends everything with
-//! `sendmmsg`, then calls [`TransmitQueue::clear`]. Nothing is allocated while it is in use.
+//! The engine appends SRTP, RTCP, STUN, DTLS and relay packets. The shard thread groups consecutive
+//! datagrams with the same destination into GSO messages. It sends them with `sendmmsg`, then calls
+//! [`TransmitQueue::clear`].
 
 use crate::path::Path;
 
-/// Longest datagram: Ethernet's MTU less IPv6 and UDP headers, rounded up to a cache line.
+/// Maximum datagram length: Ethernet's MTU minus IPv6 and UDP headers, rounded up to a cache line.
 pub const DATAGRAM_LEN_MAX: usize = 1_472;
 
 /// One datagram in the queue.
@@ -14,16 +14,16 @@ pub const DATAGRAM_LEN_MAX: usize = 1_472;
 pub struct Datagram {
     /// Destination.
     pub to: Path,
-    /// Where it starts in the arena.
+    /// Byte offset in the arena.
     pub start: u32,
-    /// Its length in bytes.
+    /// Length in bytes.
     pub len: u16,
-    /// It is an RTP packet with video. Set only on paths that end in a connection.
+    /// Whether this is a video RTP packet. Set only on TCP and TURN paths.
     pub is_video: bool,
 }
 
-/// Bounded queue of outgoing datagrams. When it is full new datagrams are dropped and counted: the
-/// shell empties it after every call into the engine, and at once when it is nearly full.
+/// Bounded queue of outgoing datagrams. A full queue drops and counts new datagrams. The shard
+/// flushes it after every call into the engine, and whenever it is nearly full.
 pub struct TransmitQueue {
     arena: Box<[u8]>,
     used: usize,
@@ -33,7 +33,7 @@ pub struct TransmitQueue {
 }
 
 impl TransmitQueue {
-    /// A queue for `datagrams_max` datagrams of average size.
+    /// Creates a queue for `datagrams_max` datagrams, and at least 16.
     #[must_use]
     pub fn new(datagrams_max: usize) -> Self {
         let datagrams_max = datagrams_max.max(16);
@@ -46,7 +46,7 @@ impl TransmitQueue {
         }
     }
 
-    /// What is queued, oldest first.
+    /// Returns the queued datagrams, oldest first.
     #[must_use]
     pub fn datagrams(&self) -> &[Datagram] {
         &self.datagrams
@@ -59,53 +59,52 @@ impl TransmitQueue {
         &self.arena[start..start + usize::from(datagram.len)]
     }
 
-    /// The arena itself: consecutive datagrams lie back to back in it, so that a run of them to
-    /// one destination is one slice for GSO.
+    /// Returns the used part of the arena. Consecutive datagrams are contiguous, as GSO requires.
     #[must_use]
     pub fn arena(&self) -> &[u8] {
         &self.arena[..self.used]
     }
 
-    /// Nothing is queued.
+    /// Returns whether the queue is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.datagrams.is_empty()
     }
 
-    /// Less than a quarter is free: send before giving the engine more.
+    /// Returns whether the queue is three quarters full and should be flushed before more input.
     #[must_use]
     pub fn is_nearly_full(&self) -> bool {
         self.datagrams.len() >= self.datagrams_max / 4 * 3
     }
 
-    /// Datagrams dropped because the queue was full, since it was made.
+    /// Returns the total number of datagrams dropped for lack of space.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
 
-    /// Forgets the datagrams to addresses that `keep` does not name. Returns how many those are.
+    /// Removes the datagrams whose path `keep` rejects. Returns the number removed.
     pub fn retain(&mut self, mut keep: impl FnMut(Path) -> bool) -> usize {
         let before = self.datagrams.len();
         self.datagrams.retain(|datagram| keep(datagram.to));
         before - self.datagrams.len()
     }
 
-    /// Forgets everything queued.
+    /// Removes all datagrams.
     pub fn clear(&mut self) {
         self.datagrams.clear();
         self.used = 0;
     }
 
-    /// Queues a datagram that `write` builds in place: it gets [`DATAGRAM_LEN_MAX`] bytes with
-    /// arbitrary content and returns the length used; 0 queues nothing. Returns whether a
-    /// datagram was queued.
+    /// Queues a datagram that `write` builds in place, and returns whether it was queued. `write`
+    /// gets [`DATAGRAM_LEN_MAX`] bytes of arbitrary content. It returns the length used, or 0 to
+    /// cancel.
     pub fn push_with(&mut self, to: Path, write: impl FnOnce(&mut [u8]) -> usize) -> bool {
         if self.datagrams.len() >= self.datagrams_max {
             self.dropped += 1;
             return false;
         }
-        // Cannot be out of range: every datagram takes at most its share of the arena.
+        // In range, because the arena has `DATAGRAM_LEN_MAX` bytes per datagram.
         let slot = &mut self.arena[self.used..self.used + DATAGRAM_LEN_MAX];
         let len = write(slot).min(DATAGRAM_LEN_MAX);
         if len == 0 {
@@ -128,8 +127,7 @@ impl TransmitQueue {
         }
     }
 
-    /// Queues a copy of ready bytes. Returns whether it was queued: not if it is too long or the
-    /// queue is full.
+    /// Queues a copy of `bytes`. Returns false if it is too long or the queue is full.
     pub fn push(&mut self, to: impl Into<Path>, bytes: &[u8]) -> bool {
         if bytes.len() > DATAGRAM_LEN_MAX {
             self.dropped += 1;
@@ -151,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_lie_back_to_back() {
+    fn datagrams_are_contiguous_in_the_arena() {
         let mut queue = TransmitQueue::new(16);
         assert!(queue.push(address(1), b"abc"));
         assert!(queue.push_with(address(2), |buffer| {

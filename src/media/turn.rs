@@ -1,11 +1,12 @@
-//! The TURN server's side of one client (RFC 8656), for peers that are media addresses of this cluster.
+//! The TURN server state of one client (RFC 8656). Only this cluster's media addresses are valid
+//! peers.
 //!
 //! ```text
 //! message ─► TurnSession ─┬─ Reply ─► client
 //!                         └─ Data ──► an engine, as a datagram on a path
 //! ```
-//! The relayed address is only a name: no socket has it, and nothing is ever sent from it. The shell owns
-//! the session, and answers its questions as the [`Authority`].
+//! The relayed address is virtual: no socket is bound to it. The node owns the session and provides
+//! credentials and policy through [`TurnPolicy`].
 
 mod message;
 #[cfg(test)]
@@ -40,55 +41,55 @@ use message::{Attributes, TurnMessage};
 
 /// The realm of LiveKit's credentials.
 pub const REALM: &str = "livekit";
-/// RFC 8656 §9.
+/// Lifetime of a permission (RFC 8656 §9).
 const PERMISSION_LIFETIME: Duration = Duration::from_secs(300);
-/// RFC 8656 §12.
+/// Lifetime of a channel binding (RFC 8656 §12).
 const CHANNEL_LIFETIME: Duration = Duration::from_secs(600);
-/// Peers of one allocation, and its permissions.
+/// Maximum number of peers, and of permissions, per allocation.
 const PEERS_MAX: usize = (*TURN.end() - *TURN.start()) as usize + 1;
-/// Requests of one client that are answered in a second.
+/// Maximum requests per client per second.
 const REQUESTS_MAX: u32 = 100;
 
-/// What a user name stands for.
+/// The long-term credentials of a TURN username.
 pub struct User {
-    /// Its password.
+    /// The password for MESSAGE-INTEGRITY.
     pub password: String,
-    /// It can keep an allocation that is in use, but gets no new one.
+    /// Expired credentials can refresh an allocation that is in use, but cannot create one.
     pub has_expired: bool,
 }
 
-/// The node's answers to a session.
-pub trait Authority {
-    /// `None` if the name is not one of this cluster.
+/// Credentials, address allocation and peer filtering for a [`TurnSession`].
+pub trait TurnPolicy {
+    /// Returns the credentials of a username, or `None` if this cluster did not issue it.
     fn user(&self, name: &str) -> Option<User>;
-    /// A relayed address, of the family that the client may have asked for.
+    /// Allocates a relayed address, in the requested address family if there is one.
     ///
     /// # Errors
-    /// A quota is reached, or the node has no such address.
+    /// A quota is reached, or the node has no address in that family.
     fn allocate(&mut self, name: &str, is_ipv6: Option<bool>) -> Result<SocketAddr, TurnError>;
     /// Whether clients may reach a host, or one of its ports.
     fn permits(&self, ip: IpAddr, port: Option<u16>) -> bool;
 }
 
-/// What a client's message leads to.
+/// The result of handling a client's message.
 #[derive(PartialEq, Eq, Debug)]
 pub enum TurnOutput {
-    /// An answer for the client, and the error that it tells.
+    /// An encoded response, with its error if it is an error response.
     Reply(Vec<u8>, Option<TurnError>),
     /// A datagram for an engine.
     Data {
-        /// Its path, for the answers.
+        /// The client's path, on which the engine responds.
         from: Path,
-        /// The media address.
+        /// The destination media address.
         to: SocketAddr,
-        /// Its place in the message.
+        /// Byte range of the datagram within the TURN message.
         payload: Range<usize>,
     },
-    /// Nothing is sent.
+    /// The message is dropped without a response.
     Discard(TurnError),
 }
 
-/// One 5-tuple (RFC 8656 §2). It has at most one allocation in its life.
+/// The state of one 5-tuple (RFC 8656 §2). A session creates at most one allocation.
 pub struct TurnSession {
     connection: ConnectionId,
     client: SocketAddr,
@@ -103,9 +104,9 @@ struct Allocation {
     relayed: SocketAddr,
     transaction: TransactionId,
     until: Instant,
-    /// Datagrams for the client so far.
+    /// Number of datagrams sent to the client.
     sent: u64,
-    /// When the last one was sent.
+    /// When a datagram was last sent to the client.
     used_at: Instant,
     permissions: Vec<(IpAddr, Instant)>,
     peers: Vec<TurnPeer>,
@@ -158,12 +159,12 @@ impl TurnSession {
         })
     }
 
-    /// Takes one STUN or ChannelData message.
+    /// Handles one STUN or ChannelData message from the client.
     pub fn handle(
         &mut self,
         now: Instant,
         bytes: &[u8],
-        authority: &mut impl Authority,
+        policy: &mut impl TurnPolicy,
     ) -> TurnOutput {
         let output = match *bytes {
             [first @ 0x40..0x80, second, high, low, ref rest @ ..] => {
@@ -173,12 +174,13 @@ impl TurnSession {
                 }
                 self.handle_channel_data(now, u16::from_be_bytes([first, second]), 4..4 + len)
             }
-            _ => self.handle_stun(now, bytes, authority),
+            _ => self.handle_stun(now, bytes, policy),
         };
         output.unwrap_or_else(TurnOutput::Discard)
     }
 
-    /// Appends a peer's datagram as ChannelData or as a Data indication; nothing without a permission.
+    /// Appends a peer's datagram as ChannelData or a Data indication. Drops it without a
+    /// permission.
     pub fn write(&mut self, now: Instant, peer: u8, datagram: &[u8], out: &mut Vec<u8>) {
         let is_padded = self.carrier != Carrier::Udp;
         let Ok(allocation) = self.allocation(now) else {
@@ -239,11 +241,11 @@ impl TurnSession {
         &mut self,
         now: Instant,
         bytes: &[u8],
-        authority: &mut impl Authority,
+        policy: &mut impl TurnPolicy,
     ) -> Result<TurnOutput, TurnError> {
         let message = TurnMessage::parse(bytes)?;
         if message.kind() == send_indication() && message.unknown().is_empty() {
-            let peer = self.allocation(now)?.peer(message.peers()?[0], authority)?;
+            let peer = self.allocation(now)?.peer(message.peers()?[0], policy)?;
             return self.data(now, peer, message.data()?);
         }
         if message.kind().class != CLASS_REQUEST {
@@ -254,9 +256,9 @@ impl TurnSession {
             return Err(TurnError::TooManyRequests);
         }
         let mut key = None;
-        let (attributes, error) = match self.answer(now, &message, authority, &mut key) {
+        let (attributes, error) = match self.handle_request(now, &message, policy, &mut key) {
             Ok(attributes) => (attributes, None),
-            Err(error) => (self.details(error, &message), Some(error)),
+            Err(error) => (self.error_attributes(error, &message), Some(error)),
         };
         Ok(TurnOutput::Reply(
             message.reply(error, attributes, key),
@@ -264,7 +266,7 @@ impl TurnSession {
         ))
     }
 
-    fn details(&self, error: TurnError, message: &TurnMessage) -> Attributes {
+    fn error_attributes(&self, error: TurnError, message: &TurnMessage) -> Attributes {
         match error {
             TurnError::Challenge | TurnError::StaleNonce => vec![
                 Box::new(TextAttribute::new(ATTR_REALM, REALM.to_owned())),
@@ -275,12 +277,13 @@ impl TurnSession {
         }
     }
 
-    /// Sets `key` once the request is authenticated (RFC 8489 §9.2.4).
-    fn answer(
+    /// Returns the response attributes. Sets `key` once the request is authenticated (RFC 8489
+    /// §9.2.4).
+    fn handle_request(
         &mut self,
         now: Instant,
         message: &TurnMessage,
-        authority: &mut impl Authority,
+        policy: &mut impl TurnPolicy,
         key: &mut Option<Vec<u8>>,
     ) -> Result<Attributes, TurnError> {
         let mapped = Box::new(XorMappedAddress {
@@ -298,7 +301,7 @@ impl TurnSession {
         if message.text(ATTR_NONCE)? != self.nonce {
             return Err(TurnError::StaleNonce);
         }
-        let user = authority.user(name).ok_or(TurnError::BadCredentials)?;
+        let user = policy.user(name).ok_or(TurnError::BadCredentials)?;
         *key = Some(message.verify(name, user.password)?);
         if !message.unknown().is_empty() {
             return Err(TurnError::UnknownAttribute);
@@ -308,7 +311,7 @@ impl TurnSession {
             if has_expired {
                 return Err(TurnError::ExpiredCredentials);
             }
-            let relayed = self.allocate(now, name, message, authority)?;
+            let relayed = self.allocate(now, name, message, policy)?;
             let relayed = Box::new(RelayedAddress {
                 ip: relayed.ip(),
                 port: relayed.port(),
@@ -321,24 +324,24 @@ impl TurnSession {
         }
         match method {
             METHOD_REFRESH => return allocation.refresh(now, message, has_expired),
-            METHOD_CREATE_PERMISSION => allocation.permit(now, &message.peers()?, authority)?,
-            METHOD_CHANNEL_BIND => allocation.bind(now, message, authority)?,
+            METHOD_CREATE_PERMISSION => allocation.permit(now, &message.peers()?, policy)?,
+            METHOD_CHANNEL_BIND => allocation.bind(now, message, policy)?,
             _ => return Err(TurnError::Malformed),
         }
         Ok(Vec::new())
     }
 
-    /// RFC 8656 §7.2. The longest lifetime is the default one.
+    /// Handles an Allocate request (RFC 8656 §7.2). Always grants the default lifetime.
     fn allocate(
         &mut self,
         now: Instant,
         name: &str,
         message: &TurnMessage,
-        authority: &mut impl Authority,
+        policy: &mut impl TurnPolicy,
     ) -> Result<SocketAddr, TurnError> {
         if let Some(known) = &self.allocation {
-            let is_repeated = known.transaction == message.id() && now < known.until;
-            return is_repeated
+            let is_retransmission = known.transaction == message.id() && now < known.until;
+            return is_retransmission
                 .then_some(known.relayed)
                 .ok_or(TurnError::AllocationMismatch);
         }
@@ -357,7 +360,7 @@ impl TurnSession {
             Some([family @ (1 | 2), ..]) => Some(*family == 2),
             Some(_) => return Err(TurnError::UnsupportedFamily),
         };
-        let relayed = authority.allocate(name, is_ipv6)?;
+        let relayed = policy.allocate(name, is_ipv6)?;
         self.allocation = Some(Allocation {
             user: name.to_owned(),
             relayed,
@@ -373,7 +376,8 @@ impl TurnSession {
 }
 
 impl Allocation {
-    /// RFC 8656 §8.2. With expired credentials, an allocation lives only while an engine sends to it.
+    /// Handles a Refresh request (RFC 8656 §8.2). With expired credentials, it succeeds only if an
+    /// engine recently sent to the allocation.
     fn refresh(
         &mut self,
         now: Instant,
@@ -397,19 +401,19 @@ impl Allocation {
             .any(|(ip, until)| *ip == peer.ip() && now < *until)
     }
 
-    /// RFC 8656 §10.2: all of them, or none.
+    /// Installs permissions for all `peers`, or for none on error (RFC 8656 §10.2).
     fn permit(
         &mut self,
         now: Instant,
         peers: &[SocketAddr],
-        authority: &impl Authority,
+        policy: &impl TurnPolicy,
     ) -> Result<(), TurnError> {
         let mut permissions = self.permissions.clone();
         for peer in peers {
             if peer.is_ipv6() != self.relayed.is_ipv6() {
                 return Err(TurnError::PeerFamily);
             }
-            if !authority.permits(peer.ip(), None) {
+            if !policy.permits(peer.ip(), None) {
                 return Err(TurnError::ForbiddenPeer);
             }
             permissions.retain(|(ip, until)| *ip != peer.ip() && now < *until);
@@ -422,12 +426,12 @@ impl Allocation {
         Ok(())
     }
 
-    /// RFC 8656 §12.2.
+    /// Handles a ChannelBind request (RFC 8656 §12.2).
     fn bind(
         &mut self,
         now: Instant,
         message: &TurnMessage,
-        authority: &impl Authority,
+        policy: &impl TurnPolicy,
     ) -> Result<(), TurnError> {
         let (channel, address) = (message.get::<ChannelNumber>()?, message.peers()?[0]);
         let conflicts = self.peers.iter().any(|peer| {
@@ -437,19 +441,16 @@ impl Allocation {
         if conflicts || !channel.valid() {
             return Err(TurnError::Malformed);
         }
-        let peer = self.peer(address, authority)?;
-        self.permit(now, &[address], authority)?;
+        let peer = self.peer(address, policy)?;
+        self.permit(now, &[address], policy)?;
         self.peers[peer].channel = Some((channel.0, now + CHANNEL_LIFETIME));
         Ok(())
     }
 
-    /// A peer keeps its index, because paths contain it.
-    fn peer(
-        &mut self,
-        address: SocketAddr,
-        authority: &impl Authority,
-    ) -> Result<usize, TurnError> {
-        if !authority.permits(address.ip(), Some(address.port())) {
+    /// Returns a peer's index, adding the peer if new. Indexes are stable, because paths contain
+    /// them.
+    fn peer(&mut self, address: SocketAddr, policy: &impl TurnPolicy) -> Result<usize, TurnError> {
+        if !policy.permits(address.ip(), Some(address.port())) {
             return Err(TurnError::ForbiddenPeer);
         }
         match self.peers.iter().position(|peer| peer.address == address) {

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use flotilla_media::path::{Local, MOVING};
+use flotilla_media::path::{FLOATING, Local};
 use tokio::process::Command;
 
 #[cfg(target_os = "linux")]
@@ -61,11 +61,11 @@ impl FloatingIps {
             slot.is_held = true;
             return Some(slot.number);
         }
-        if slots.len() == MOVING.len() {
+        if slots.len() == FLOATING.len() {
             let oldest = slots.iter().position(|slot| !slot.is_held)?;
             slots.remove(oldest);
         }
-        let number = MOVING
+        let number = FLOATING
             .into_iter()
             .find(|number| slots.iter().all(|slot| slot.number != *number))?;
         slots.push(Slot {
@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(table.address(2), Some(address(2)));
         assert_eq!(table.address(0), None);
         assert_eq!(table.remove(address(3)), Some(3));
-        for number in 5..=*MOVING.end() as u8 {
+        for number in 5..=*FLOATING.end() as u8 {
             assert_eq!(table.insert(address(number)), Some(number.into()));
         }
         let last = IpAddr::from([10, 0, 0, 1]);

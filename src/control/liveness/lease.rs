@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_media::reach::Reach;
+use flotilla_media::reach::Reachability;
 use flotilla_model::id::NodeId;
 
 /// Expiry value of a lease that never expires.
@@ -36,7 +36,7 @@ pub struct Lease {
     /// Expiry in nanoseconds after `base`. Only the [`Keeper`] writes it.
     until: Arc<AtomicU64>,
     /// Time of the last contact with a majority. Only the [`Keeper`] writes it.
-    reach: Reach,
+    reach: Reachability,
     /// Injected bug for testing the checkers: the lease stays valid after expiry.
     #[cfg(feature = "planted-bugs")]
     pub is_unfenced: bool,
@@ -49,7 +49,7 @@ impl Lease {
         Self {
             base: now,
             until: Arc::new(AtomicU64::new(0)),
-            reach: Reach::new(now),
+            reach: Reachability::new(now),
             #[cfg(feature = "planted-bugs")]
             is_unfenced: false,
         }
@@ -60,13 +60,13 @@ impl Lease {
     pub fn forever(now: Instant) -> Self {
         let lease = Self::new(now);
         lease.set(Until::Forever);
-        lease.reach.alone();
+        lease.reach.set_standalone();
         lease
     }
 
     /// Returns the time of the last contact with a majority.
     #[must_use]
-    pub fn reach(&self) -> &Reach {
+    pub fn reach(&self) -> &Reachability {
         &self.reach
     }
 
@@ -230,11 +230,11 @@ impl Keeper {
     fn until(&self, now: Instant, contact: Contact) -> Option<Until> {
         match contact {
             Contact::Alone => {
-                self.lease.reach.alone();
+                self.lease.reach.set_standalone();
                 Some(Until::Forever)
             }
             Contact::Since(since) => {
-                self.lease.reach.heard(since);
+                self.lease.reach.confirm(since);
                 Some(since + self.term)
                     .filter(|until| *until > now)
                     .map(Until::At)

@@ -1,8 +1,8 @@
-//! What forwarding a packet costs: the router, header rewriting and SRTP, without the kernel.
+//! Measures the CPU cost of forwarding: router, header rewriting and SRTP, without the kernel.
 //!
-//! One publisher, 1 to 800 subscribers, frames of eight packets of 1,200 bytes; each forwarded packet
-//! is sealed with its subscriber's own key in the transmit queue, as the engine does. Prints the
-//! nanoseconds per forwarded packet, the best of several runs, since the machine is shared.
+//! One publisher sends frames of eight 1,200-byte packets to between 1 and 800 subscribers. As in
+//! the engine, each copy is protected with its subscriber's key in the transmit queue. Prints
+//! nanoseconds per forwarded packet, using the best of several runs to reduce noise.
 //!
 //! `cargo bench -p flotilla-media --bench forward`
 
@@ -30,17 +30,17 @@ const PUBLISHER: PeerId = PeerId(1);
 const PAYLOAD_LEN: usize = 1_180;
 const PACKETS_PER_FRAME: usize = 8;
 const RUNS: usize = 9;
-/// Forwarded packets per run: a few milliseconds, short enough to fall between others' slices.
+/// Forwarded packets per run. A run takes a few milliseconds, so it is rarely preempted.
 const FORWARDED_PER_RUN: usize = 24_000;
 
-/// Seals into a queue, like the engine.
-struct Sealing {
+/// Applies SRTP and writes into a transmit queue, as the engine does.
+struct SrtpWire {
     senders: IdMap<PeerId, (SocketAddr, Option<SrtpSender>)>,
     queue: TransmitQueue,
     sent: usize,
 }
 
-impl Wire for Sealing {
+impl Wire for SrtpWire {
     fn send_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
         let Some((to, sender)) = self.senders.get_mut(&peer) else {
             return;
@@ -74,7 +74,7 @@ impl Wire for Sealing {
 struct Bench {
     now: Instant,
     router: Router,
-    wire: Sealing,
+    wire: SrtpWire,
     sequence: u16,
     timestamp: u32,
     packet: Vec<u8>,
@@ -108,7 +108,7 @@ impl Bench {
         Self {
             now: start,
             router,
-            wire: Sealing {
+            wire: SrtpWire {
                 senders,
                 queue: TransmitQueue::new(256),
                 sent: 0,
@@ -164,10 +164,10 @@ impl Bench {
         for _ in 0..frames {
             self.frame(false);
         }
-        let passed = clock() - start;
+        let elapsed = clock() - start;
         let sent = self.wire.sent - before;
         assert_eq!(sent, frames * PACKETS_PER_FRAME * subscribers);
-        passed.as_nanos() as f64 / sent as f64
+        elapsed.as_nanos() as f64 / sent as f64
     }
 }
 
@@ -222,8 +222,8 @@ fn send_section(index: u32) -> SendSection {
 
 fn sender(profile: Profile, index: u64) -> SrtpSender {
     let mut material = vec![0; profile.material_len()];
-    for (place, byte) in material.iter_mut().enumerate() {
-        *byte = (index as usize * 31 + place * 7) as u8;
+    for (offset, byte) in material.iter_mut().enumerate() {
+        *byte = (index as usize * 31 + offset * 7) as u8;
     }
     let (sender, _) = server_ends(profile, &material).expect("the profile's own length");
     sender
@@ -246,8 +246,7 @@ fn main() {
         print!("{subscribers:>12}");
         for (_, profile) in profiles {
             let mut bench = Bench::new(Instant::now(), subscribers, profile);
-            // Two frames start everybody: the first makes the layer live, the second is a key
-            // frame for all.
+            // The first frame activates the layer. The second key frame starts all subscriptions.
             bench.frame(true);
             bench.frame(true);
             let best = (0..RUNS)

@@ -8,14 +8,13 @@ const SEQUENCE_PARAMETERS: u8 = 7;
 const STAP_A: u8 = 24;
 const FU_A: u8 = 28;
 
-/// Looks at a payload. A packet with sequence parameters is taken for the start of its frame: a
-/// decoder can start there.
+/// Inspects an H.264 payload. An SPS counts as a frame start, because a decoder can start there.
 #[must_use]
 pub fn inspect(payload: &[u8]) -> Inspection {
     let Some(&first) = payload.first() else {
         return Inspection::default();
     };
-    let mut found = Inspection::default();
+    let mut inspection = Inspection::default();
     match first & 0x1f {
         STAP_A => {
             let mut rest = &payload[1..];
@@ -25,30 +24,30 @@ pub fn inspect(payload: &[u8]) -> Inspection {
                     break;
                 };
                 if let Some(&head) = unit.first() {
-                    note(&mut found, head & 0x1f);
+                    record_nal_type(&mut inspection, head & 0x1f);
                 }
                 rest = after;
             }
         }
         FU_A => {
             if let Some(&header) = payload.get(1) {
-                note(&mut found, header & 0x1f);
-                // Only the first fragment can be where a frame starts.
-                found.is_frame_start &= header & 0x80 != 0;
+                record_nal_type(&mut inspection, header & 0x1f);
+                // Only the first fragment can start a frame.
+                inspection.is_frame_start &= header & 0x80 != 0;
             }
         }
-        kind => note(&mut found, kind),
+        kind => record_nal_type(&mut inspection, kind),
     }
-    found
+    inspection
 }
 
-fn note(found: &mut Inspection, kind: u8) {
+fn record_nal_type(inspection: &mut Inspection, kind: u8) {
     match kind {
         SEQUENCE_PARAMETERS => {
-            found.is_key_frame = true;
-            found.is_frame_start = true;
+            inspection.is_key_frame = true;
+            inspection.is_frame_start = true;
         }
-        IDR => found.is_key_frame = true,
+        IDR => inspection.is_key_frame = true,
         _ => (),
     }
 }
@@ -58,12 +57,12 @@ mod tests {
     use super::*;
 
     fn key_and_start(payload: &[u8]) -> (bool, bool) {
-        let found = inspect(payload);
-        (found.is_key_frame, found.is_frame_start)
+        let inspection = inspect(payload);
+        (inspection.is_key_frame, inspection.is_frame_start)
     }
 
     #[test]
-    fn single_units() {
+    fn detects_key_frames_in_single_nal_units() {
         assert_eq!(key_and_start(&[0x67, 1]), (true, true));
         assert_eq!(key_and_start(&[0x65, 1]), (true, false));
         assert_eq!(key_and_start(&[0x41, 1]), (false, false));
@@ -72,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn aggregates() {
+    fn detects_key_frames_in_stap_a() {
         assert_eq!(
             key_and_start(&[0x78, 0, 2, 0x67, 1, 0, 2, 0x68, 1]),
             (true, true)
@@ -86,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments() {
+    fn detects_key_frames_in_fu_a() {
         assert_eq!(key_and_start(&[0x7c, 0x85, 1]), (true, false));
         assert_eq!(key_and_start(&[0x7c, 0x05, 1]), (true, false));
         assert_eq!(key_and_start(&[0x7c, 0x87, 1]), (true, true));

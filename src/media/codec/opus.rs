@@ -1,8 +1,8 @@
-//! How long an Opus packet plays (RFC 6716 §3.1), for the windows of the audio level.
+//! Computes the duration of an Opus packet (RFC 6716 §3.1), for audio level measurement.
 
 use std::time::Duration;
 
-/// Playing time of a packet, at most 120 ms; zero for an empty one.
+/// Returns the packet's audio duration: at most 120 ms, and zero for an empty payload.
 #[must_use]
 pub fn duration(payload: &[u8]) -> Duration {
     let Some(&toc) = payload.first() else {
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_by_mode() {
+    fn duration_follows_mode_and_frame_count() {
         let ms = |payload: &[u8]| duration(payload).as_micros() as f64 / 1_000.0;
         assert_eq!(ms(&[31 << 3, 0]), 20.0); // CELT, one frame
         assert_eq!(ms(&[28 << 3 | 1, 0]), 5.0); // CELT 2.5 ms, two frames

@@ -1,35 +1,35 @@
-//! Redundant audio (RFC 2198): Opus packets that carry the one before them once more.
+//! Redundant audio (RED, RFC 2198): each packet also carries a copy of the previous Opus packet.
 //!
-//! Between arrival and departure all audio is plain Opus, also on relays, so that nodes that do not
-//! know RED understand it. What a publisher sends in RED is taken apart when it arrives ([`parse`]),
-//! which also fills gaps; for each subscriber that took RED it is put together again ([`write()`]).
+//! Nodes store and relay plain Opus. [`parse`] splits a publisher's RED payload on arrival, and its
+//! redundant blocks replace lost packets. [`write()`] builds RED for each subscriber that
+//! negotiated it.
 
 use crate::discard::Discard;
 
-/// Earlier packets that are looked at in one payload. Browsers send one, some clients two.
-pub const EARLIER_MAX: usize = 4;
-/// Longest payload that is made: a datagram has room for it with every header.
+/// Maximum number of redundant blocks read from a payload. Browsers send one, some clients two.
+pub const REDUNDANT_MAX: usize = 4;
+/// Maximum length of a generated payload in bytes, so that it fits a datagram with all headers.
 const PAYLOAD_LEN_MAX: usize = 1_200;
-/// Headers of a block that another one follows, and of the last one.
+/// Header lengths in bytes of a redundant block and of the primary block.
 const HEADER_LEN: usize = 4;
 const LAST_HEADER_LEN: usize = 1;
 
-/// An earlier packet: how many ticks of the RTP clock before the newest one, and its payload.
-pub type Earlier<'a> = (u32, &'a [u8]);
+/// A redundant block: its timestamp offset from the primary block in RTP ticks, and its payload.
+pub type RedundantBlock<'a> = (u32, &'a [u8]);
 
-/// A payload taken apart.
+/// A parsed RED payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Blocks<'a> {
     /// The newest packet's payload.
     pub primary: &'a [u8],
-    /// Those before it, newest first.
-    pub earlier: [Option<Earlier<'a>>; EARLIER_MAX],
+    /// Copies of the preceding packets, newest first.
+    pub redundant: [Option<RedundantBlock<'a>>; REDUNDANT_MAX],
 }
 
-/// Takes a payload apart. One without content, as padding has it, is an empty primary block.
+/// Splits a RED payload into blocks. A padding-only packet yields an empty primary block.
 ///
 /// # Errors
-/// `Truncated` if it is shorter than its headers say.
+/// `Truncated` if the payload is shorter than its headers declare.
 pub fn parse(payload: &[u8]) -> Result<Blocks<'_>, Discard> {
     let mut blocks = Blocks::default();
     if payload.is_empty() {
@@ -48,41 +48,41 @@ pub fn parse(payload: &[u8]) -> Result<Blocks<'_>, Discard> {
         let len = usize::from(middle & 3) << 8 | usize::from(low);
         let (block, after) = rest.split_at_checked(len).ok_or(Discard::Truncated)?;
         rest = after;
-        if let Some(place) = blocks.earlier.get_mut(count - 1 - index)
+        if let Some(slot) = blocks.redundant.get_mut(count - 1 - index)
             && !block.is_empty()
         {
-            *place = Some((ticks, block));
+            *slot = Some((ticks, block));
         }
     }
     blocks.primary = rest;
     Ok(blocks)
 }
 
-/// Whether a packet can carry the one before it: lengths and the time between them have their
-/// limits (14 and 10 bits), and an empty packet is none.
+/// Returns whether the previous packet fits as a redundant block. The timestamp offset has 14 bits
+/// and the length has 10. Neither payload may be empty.
 #[must_use]
-pub fn can_carry(ticks: u32, earlier_len: usize, primary_len: usize) -> bool {
+pub fn can_carry(ticks: u32, redundant_len: usize, primary_len: usize) -> bool {
     (1..1 << 14).contains(&ticks)
-        && (1..1 << 10).contains(&earlier_len)
+        && (1..1 << 10).contains(&redundant_len)
         && primary_len > 0
-        && earlier_len + primary_len + HEADER_LEN + LAST_HEADER_LEN <= PAYLOAD_LEN_MAX
+        && redundant_len + primary_len + HEADER_LEN + LAST_HEADER_LEN <= PAYLOAD_LEN_MAX
 }
 
-/// Length of what [`write()`] makes.
+/// Returns the number of bytes that [`write()`] writes.
 #[must_use]
-pub fn len(earlier: Option<Earlier<'_>>, primary: &[u8]) -> usize {
+pub fn len(redundant: Option<RedundantBlock<'_>>, primary: &[u8]) -> usize {
     if primary.is_empty() {
         return 0;
     }
-    LAST_HEADER_LEN + primary.len() + earlier.map_or(0, |(_, block)| HEADER_LEN + block.len())
+    LAST_HEADER_LEN + primary.len() + redundant.map_or(0, |(_, block)| HEADER_LEN + block.len())
 }
 
-/// Puts a payload together; `buffer` has the length that [`len`] says. `pt`: payload type of Opus.
-pub fn write(buffer: &mut [u8], pt: u8, earlier: Option<Earlier<'_>>, primary: &[u8]) {
+/// Writes a RED payload into a buffer of exactly [`len`] bytes. `pt` is the Opus payload type.
+pub fn write(buffer: &mut [u8], pt: u8, redundant: Option<RedundantBlock<'_>>, primary: &[u8]) {
     if buffer.is_empty() {
         return;
     }
-    let (ticks, block) = earlier.unwrap_or_default();
+    let (ticks, block) = redundant.unwrap_or_default();
     let mut at = 0;
     if !block.is_empty() {
         let sizes = (ticks & 0x3fff) << 10 | (block.len() as u32 & 0x3ff);
@@ -97,7 +97,7 @@ pub fn write(buffer: &mut [u8], pt: u8, earlier: Option<Earlier<'_>>, primary: &
     buffer[at + block.len()..].copy_from_slice(primary);
 }
 
-/// Payload type of the blocks, from the parameters in a description (`111/111`): one for all.
+/// Parses the block payload type from an fmtp value such as `111/111`. `None` if the types differ.
 #[must_use]
 pub fn block_type(fmtp: &str) -> Option<u8> {
     let mut types = fmtp
@@ -113,21 +113,21 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn written(earlier: Option<Earlier<'_>>, primary: &[u8]) -> Vec<u8> {
-        let mut payload = vec![0xff; len(earlier, primary)];
-        write(&mut payload, 111, earlier, primary);
+    fn written(redundant: Option<RedundantBlock<'_>>, primary: &[u8]) -> Vec<u8> {
+        let mut payload = vec![0xff; len(redundant, primary)];
+        write(&mut payload, 111, redundant, primary);
         payload
     }
 
     #[test]
-    fn a_payload_carries_the_packet_before() {
+    fn payload_with_redundant_block_round_trips() {
         let payload = written(Some((960, b"before")), b"now");
-        // F and type, 14 bits of time, 10 bits of length, then the last block's type.
+        // F bit and payload type, 14-bit timestamp offset, 10-bit length, primary payload type.
         assert_eq!(payload[..5], [0x80 | 111, 0x0f, 0x00, 6, 111]);
         let blocks = parse(&payload).expect("well formed");
         assert_eq!(blocks.primary, b"now");
-        assert_eq!(blocks.earlier[0], Some((960, &b"before"[..])));
-        assert_eq!(blocks.earlier[1], None);
+        assert_eq!(blocks.redundant[0], Some((960, &b"before"[..])));
+        assert_eq!(blocks.redundant[1], None);
         assert_eq!(written(None, b"now"), b"\x6fnow");
         assert!(written(None, b"").is_empty());
     }
@@ -140,8 +140,8 @@ mod tests {
             0x6f, b'a', b'b', b'c', b'd', b'e',
         ];
         let blocks = parse(&two).expect("well formed");
-        assert_eq!(blocks.earlier[0], Some((960, &b"c"[..])));
-        assert_eq!(blocks.earlier[1], Some((1_920, &b"ab"[..])));
+        assert_eq!(blocks.redundant[0], Some((960, &b"c"[..])));
+        assert_eq!(blocks.redundant[1], Some((1_920, &b"ab"[..])));
         assert_eq!(blocks.primary, b"de");
         assert_eq!(parse(&two[..8]), Err(Discard::Truncated));
         assert_eq!(parse(&two[..10]), Err(Discard::Truncated));
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_left_out() {
+    fn can_carry_rejects_out_of_range_offsets_and_lengths() {
         assert!(can_carry(960, 200, 200));
         assert!(!can_carry(1 << 14, 200, 200), "longer ago than 341 ms");
         assert!(!can_carry(0, 200, 200));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_name_one_type() {
+    fn block_type_requires_a_single_payload_type() {
         assert_eq!(block_type("111/111"), Some(111));
         assert_eq!(block_type("111/111/111"), Some(111));
         assert_eq!(block_type("111/0"), None);

@@ -1,27 +1,29 @@
-//! Frame metadata that LiveKit's SDKs append to a video frame, such as a timestamp of the application.
+//! Frame metadata, such as an application timestamp, that LiveKit's SDKs append to a video frame.
 //!
 //! ```text
 //! … frame │ metadata │ length of the trailer, inverted │ "LKTS"
 //! ```
-//! SDKs that know it take it off. For the others the node does, if the frame's last packet has all of it.
+//! SDKs that support the trailer strip it. The node strips it for other subscribers, if it lies
+//! entirely in the frame's last packet.
 
 use super::Codec;
 
 const MAGIC: &[u8] = b"LKTS";
-/// RFC 6184 §5.7.1.
+/// NAL unit type of an H.264 aggregation packet (RFC 6184 §5.7.1).
 const STAP_A: u8 = 24;
 
-/// Where a trailer is in the payload of a frame's last packet.
+/// The location of a trailer in the payload of a frame's last packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Trailer {
-    /// Its bytes, at the payload's end.
+    /// Length in bytes, counted from the end of the payload.
     pub len: usize,
-    /// In an aggregation packet: where the size of the last unit is, and that size without the trailer.
+    /// For STAP-A: the offset of the last NAL unit's size field, and its value without the trailer.
     unit_size: Option<(usize, u16)>,
 }
 
 impl Trailer {
-    /// `None` if there is none, or if no picture data would be left.
+    /// Locates the trailer. Returns `None` if there is none, or if stripping it would leave no
+    /// data.
     #[must_use]
     pub fn find(codec: Codec, payload: &[u8]) -> Option<Self> {
         let len = usize::from(!*payload.strip_suffix(MAGIC)?.last()?);
@@ -41,8 +43,8 @@ impl Trailer {
         Some(Self { len, unit_size })
     }
 
-    /// Corrects a copy of the payload that ends before the trailer.
-    pub fn mend(self, copy: &mut [u8]) {
+    /// Updates the STAP-A size field in a copy of the payload that omits the trailer.
+    pub fn fix_unit_size(self, copy: &mut [u8]) {
         if let Some((at, size)) = self.unit_size {
             copy[at..at + 2].copy_from_slice(&size.to_be_bytes());
         }
@@ -56,12 +58,12 @@ mod tests {
     fn stripped(codec: Codec, payload: &[u8]) -> Option<Vec<u8>> {
         let trailer = Trailer::find(codec, payload)?;
         let mut copy = payload[..payload.len() - trailer.len].to_vec();
-        trailer.mend(&mut copy);
+        trailer.fix_unit_size(&mut copy);
         Some(copy)
     }
 
     #[test]
-    fn a_trailer_comes_off_a_frame_and_off_the_last_aggregated_unit() {
+    fn trailer_is_stripped_from_vp8_and_stap_a_payloads() {
         assert_eq!(
             stripped(Codec::Vp8, b"\x18frameXY\xf8LKTS"),
             Some(b"\x18frame".into())

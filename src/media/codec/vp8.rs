@@ -1,5 +1,5 @@
-//! VP8's payload descriptor (RFC 7741 §4.2): parsing, key frames, and rewriting of the picture id
-//! and TL0PICIDX so that a subscriber sees them count on across layer switches.
+//! Parses and rewrites the VP8 payload descriptor (RFC 7741 §4.2). Rewriting keeps the picture id
+//! and TL0PICIDX contiguous for a subscriber across layer switches.
 
 use flotilla_model::unit::Size;
 
@@ -8,17 +8,17 @@ use crate::codec::Inspection;
 /// A parsed descriptor. Offsets point into the payload; 0 means that the field is absent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Descriptor {
-    /// Its length.
+    /// Descriptor length in bytes.
     pub len: u8,
-    /// Where the picture id lies.
+    /// Offset of the picture id.
     pub picture_id_at: u8,
     /// The picture id has 15 bits instead of 7.
     pub is_wide: bool,
     /// The picture id.
     pub picture_id: u16,
-    /// Where TL0PICIDX lies.
+    /// Offset of TL0PICIDX.
     pub tl0_at: u8,
-    /// TL0PICIDX.
+    /// The temporal level zero index, TL0PICIDX.
     pub tl0: u8,
     /// Temporal layer, 0 if absent.
     pub temporal: u8,
@@ -86,7 +86,7 @@ impl Descriptor {
     }
 }
 
-/// Looks at a payload: descriptor, key frame and its size.
+/// Parses the descriptor, key frame flag and picture size of a VP8 payload.
 #[must_use]
 pub fn inspect(payload: &[u8]) -> Inspection {
     let Some(descriptor) = Descriptor::parse(payload) else {
@@ -120,7 +120,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_key_frame_shows_its_size() {
+    fn key_frame_yields_picture_size_and_descriptor() {
         let found = inspect(&KEY);
         assert!(found.is_key_frame && found.is_frame_start);
         assert_eq!(
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn later_packets_and_delta_frames_are_no_key_frames() {
+    fn later_packets_and_delta_frames_are_not_key_frames() {
         let mut later = KEY;
         later[0] = 0x80;
         assert!(!inspect(&later).is_key_frame);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_descriptor_has_nothing_to_rewrite() {
+    fn rewrite_ignores_descriptor_without_optional_fields() {
         let mut payload = [0x10, 0, 0];
         let descriptor = Descriptor::parse(&payload).expect("well formed");
         assert_eq!(descriptor.len, 1);

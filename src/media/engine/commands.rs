@@ -315,7 +315,7 @@ impl Engine {
         let known = self.tracks.get(&track);
         let is_stereo = known.is_some_and(|entry| entry.is_stereo);
         let known = known.and_then(|entry| Some((entry.kind?, entry.format)));
-        let assumed = || Some((peer.negotiation.assumed_kind(&track)?, None));
+        let assumed = || Some((peer.negotiation.restored_kind(&track)?, None));
         if let Some((kind, format)) = known.or_else(assumed)
             && !peer
                 .negotiation

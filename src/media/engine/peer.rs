@@ -11,7 +11,7 @@ use super::addresses::Addresses;
 use crate::command::{PeerId, PeerRole, Quirks, Restore};
 use crate::forward::Router;
 use crate::path::Path;
-use crate::peer::negotiation::{self, Local, Negotiation, Offer, Written};
+use crate::peer::negotiation::{self, Local, LocalDescription, Negotiation, Offer};
 use crate::peer::sctp::ChannelPlan;
 use crate::peer::sdp::Parsed;
 use crate::peer::transport::{
@@ -213,7 +213,7 @@ impl Peer {
         offer: Offer,
         config: &EngineConfig,
         rng: &mut impl Rng,
-    ) -> Result<Written, RemoteError> {
+    ) -> Result<LocalDescription, RemoteError> {
         let remote = RemoteParameters {
             ufrag: offer.remote().ufrag.clone(),
             pwd: offer.remote().pwd.clone(),
@@ -234,7 +234,7 @@ impl Peer {
         now: Instant,
         config: &EngineConfig,
         rng: &mut impl Rng,
-    ) -> (u32, Written) {
+    ) -> (u32, LocalDescription) {
         let Self {
             transport,
             negotiation,
@@ -393,7 +393,7 @@ fn continue_transport(
         let seen = restore
             .descriptions
             .as_ref()
-            .and_then(|(offer, answer)| negotiation::shown_fingerprint(role, offer, answer));
+            .and_then(|(offer, answer)| negotiation::server_fingerprint(role, offer, answer));
         // The client begins a handshake only if it is shown another certificate than before.
         if seen != Some(config.fresh_certificate.fingerprint()) {
             transport.certificate = config.fresh_certificate.clone();

@@ -158,7 +158,7 @@ fn assert_media(
         assert_eq!(number(packet.primary), number(before.primary) + 1);
         assert_eq!(pair[1].timestamp.wrapping_sub(pair[0].timestamp), 960);
         assert_eq!(pair[0].pt, 63);
-        if let Some(earlier) = packet.earlier[0] {
+        if let Some(earlier) = packet.redundant[0] {
             assert_eq!(earlier, (960, before.primary));
         }
     }

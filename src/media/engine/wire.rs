@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 
 use super::peer::Peer;
 use crate::command::PeerId;
-use crate::fetch::fetch;
 use crate::forward::{RtpSink, Wire};
 use crate::index::IdMap;
 use crate::path::Path;
 use crate::peer::srtp::{RTCP_OVERHEAD_MAX, RTP_OVERHEAD_MAX, SrtpSender};
+use crate::prefetch::prefetch;
 use crate::transmit::TransmitQueue;
 
 /// The engine's peers as the router sees them.
@@ -96,13 +96,13 @@ const BATCH: usize = 512;
 impl Wire for PeerWire<'_> {
     fn locate(&self, ids: impl Iterator<Item = PeerId>) {
         let peers = ids.filter_map(|id| self.peers.get(&id));
-        peers.for_each(|peer| fetch(&peer.quiet));
+        peers.for_each(|peer| prefetch(&peer.quiet));
     }
 
     fn prefetch(&self, id: PeerId) {
         if let Some(peer) = self.peers.get(&id) {
-            fetch(&peer.quiet);
-            peer.transport.fetch();
+            prefetch(&peer.quiet);
+            peer.transport.prefetch();
         }
     }
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crate::codec::trailer::Trailer;
 use crate::codec::{Codec, red};
 use crate::forward::parameters::{ExtensionIds, SendSection};
-use crate::receive::ring::{Ring, Stored};
-use crate::rtp::extension::{Carried, PROFILE_ONE_BYTE};
+use crate::receive::ring::{Ring, StoredPacket};
+use crate::rtp::extension::{ForwardedExtensions, PROFILE_ONE_BYTE};
 use crate::rtp::packet::{Fields, HEADER_LEN};
 use crate::send::segment::Segment;
 
@@ -130,7 +130,13 @@ impl Template {
 
     /// Writes the header, which must fit into `buffer`. Extensions without a value become padding,
     /// so the header length stays constant.
-    fn write(&self, buffer: &mut [u8], fields: Fields, carried: &Carried, abs_send_time: [u8; 3]) {
+    fn write(
+        &self,
+        buffer: &mut [u8],
+        fields: Fields,
+        carried: &ForwardedExtensions,
+        abs_send_time: [u8; 3],
+    ) {
         let len = self.header_len();
         // A fixed-length copy avoids a `memcpy` call. The payload overwrites the excess.
         match buffer.first_chunk_mut() {
@@ -162,8 +168,8 @@ impl Template {
                 packet.payload.len() - self.trailer(packet).map_or(0, |trailer| trailer.len),
             );
         }
-        let is_whole = packet.earlier.is_some() || !packet.stored.carries_earlier;
-        is_whole.then(|| red::len(packet.earlier, packet.payload))
+        let is_whole = packet.redundant.is_some() || !packet.stored.carries_redundant;
+        is_whole.then(|| red::len(packet.redundant, packet.payload))
     }
 
     /// Returns the metadata trailer to strip from a packet. It never overlaps the VP8 descriptor.
@@ -179,12 +185,12 @@ impl Template {
 
     fn write_payload(&self, buffer: &mut [u8], segment: &Segment, packet: &SharedPacket<'_>) {
         if let Some(pt) = self.red {
-            red::write(buffer, pt, packet.earlier, packet.payload);
+            red::write(buffer, pt, packet.redundant, packet.payload);
             return;
         }
         buffer.copy_from_slice(&packet.payload[..buffer.len()]);
         if let Some(trailer) = self.trailer(packet) {
-            trailer.mend(buffer);
+            trailer.fix_unit_size(buffer);
         }
         let vp8 = &packet.stored.vp8;
         if vp8.picture_id_at != 0 || vp8.tl0_at != 0 {
@@ -213,11 +219,11 @@ fn fill<const N: usize>(buffer: &mut [u8], offset: u8, value: Option<[u8; N]>) {
 #[derive(Clone, Copy, Debug)]
 pub struct SharedPacket<'a> {
     /// Header fields and codec metadata.
-    pub stored: &'a Stored,
+    pub stored: &'a StoredPacket,
     /// The RTP payload.
     pub payload: &'a [u8],
     /// The previous packet, if RED carries it as a redundant block.
-    pub earlier: Option<red::Earlier<'a>>,
+    pub redundant: Option<red::RedundantBlock<'a>>,
     /// The abs-send-time value. It encodes the arrival time, so that a retransmission is identical
     /// to the original.
     pub abs_send_time: [u8; 3],
@@ -228,7 +234,7 @@ impl<'a> SharedPacket<'a> {
     #[must_use]
     pub fn find(ring: &'a Ring, sequence: u64, epoch: Instant) -> Option<Self> {
         let (stored, payload) = ring.get(sequence)?;
-        let earlier = if stored.carries_earlier {
+        let redundant = if stored.carries_redundant {
             let before = ring.get(sequence - 1);
             before
                 .map(|(before, payload)| (stored.timestamp.wrapping_sub(before.timestamp), payload))
@@ -238,7 +244,7 @@ impl<'a> SharedPacket<'a> {
         Some(Self {
             stored,
             payload,
-            earlier,
+            redundant,
             abs_send_time: abs_send_time(epoch, stored.arrived),
         })
     }
@@ -293,7 +299,7 @@ pub fn write_blank(
         timestamp,
         ssrc: template.ssrc,
     };
-    template.write(buffer, fields, &Carried::default(), now);
+    template.write(buffer, fields, &ForwardedExtensions::default(), now);
     let start = template.header_len();
     if is_audio {
         let len = match template.red {
@@ -376,8 +382,8 @@ mod tests {
         }
     }
 
-    fn stored(now: Instant) -> Stored {
-        Stored {
+    fn stored(now: Instant) -> StoredPacket {
+        StoredPacket {
             sequence: 70_000,
             arrived: now,
             timestamp: 1_000,
@@ -386,12 +392,12 @@ mod tests {
             is_key_frame: true,
             is_frame_start: true,
             codec: Codec::Vp8,
-            carried: Carried {
+            carried: ForwardedExtensions {
                 video_orientation: Some(3),
-                ..Carried::default()
+                ..ForwardedExtensions::default()
             },
             vp8: vp8::Descriptor::parse(&PAYLOAD).expect("well formed"),
-            carries_earlier: false,
+            carries_redundant: false,
         }
     }
 
@@ -403,7 +409,7 @@ mod tests {
             timestamp_offset: 50,
             picture_offset: 1,
             tl0_offset: 250,
-            ..Segment::nothing()
+            ..Segment::empty()
         }
     }
 
@@ -414,7 +420,7 @@ mod tests {
         let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
-            earlier: None,
+            redundant: None,
             abs_send_time: [1, 2, 3],
         };
         let mut buffer = [0xff; 200];
@@ -445,7 +451,7 @@ mod tests {
         let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
-            earlier: None,
+            redundant: None,
             abs_send_time: [1, 2, 3],
         };
         let mut buffer = [0xff; 200];
@@ -471,7 +477,7 @@ mod tests {
         let shared = SharedPacket {
             stored: &stored,
             payload: &PAYLOAD,
-            earlier: None,
+            redundant: None,
             abs_send_time: [0; 3],
         };
         let mut buffer = [0; 200];

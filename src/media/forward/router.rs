@@ -392,7 +392,7 @@ impl Router {
         for (_, track) in &mut self.tracks {
             if track.subscription_mut(peer_id).is_some() {
                 for layer in &mut track.layers {
-                    layer.stream.key_frames.hasten();
+                    layer.stream.key_frames.mark_urgent();
                 }
             }
             let is_local = track.source == TrackSource::Local(peer_id);

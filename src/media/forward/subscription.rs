@@ -18,7 +18,7 @@ use crate::forward::rewrite::{
 use crate::forward::select::lower;
 use crate::forward::{RtpSink, Wire};
 use crate::receive::report::{SenderClock, to_ticks};
-use crate::receive::ring::{Ring, Stored};
+use crate::receive::ring::{Ring, StoredPacket};
 use crate::receive::stream::Stream;
 use crate::rtp::rtcp::{SenderInfo, Writer};
 use crate::rtp::sequence::{distance_32, extend_16};
@@ -138,7 +138,7 @@ impl Subscription {
             is_started: false,
             is_restored: false,
             has_mid: true,
-            segment: Segment::nothing(),
+            segment: Segment::empty(),
             next: 0,
             last_sent: (1 << 16) + u64::from(start.sequence & 0x7fff),
             last_timestamp: 0,
@@ -218,7 +218,7 @@ impl Subscription {
             _ => true,
         };
         self.cold.history.clear();
-        self.segment = Segment::nothing();
+        self.segment = Segment::empty();
         self.layer = NO_LAYER;
         self.cold.section = section.cloned();
         if let Some(section) = section {
@@ -386,7 +386,7 @@ impl Subscription {
         }
     }
 
-    fn advance(&mut self, stored: &Stored) {
+    fn advance(&mut self, stored: &StoredPacket) {
         self.last_sent = self.segment.sent(stored.sequence);
         let timestamp = self.segment.timestamp(stored);
         if distance_32(self.last_timestamp, timestamp) > 0 {
@@ -571,7 +571,7 @@ impl Subscription {
     /// Returns the outbound timestamp of the first packet after a layer switch. Uses both layers'
     /// sender reports if available, otherwise arrival times. The result always exceeds the last
     /// timestamp sent.
-    fn align(&self, first: &Stored, stream: &Stream, before: Option<&Stream>) -> u32 {
+    fn align(&self, first: &StoredPacket, stream: &Stream, before: Option<&Stream>) -> u32 {
         let clock_rate = stream.clock_rate;
         let elapsed = first.arrived.saturating_duration_since(self.last_arrived);
         let by_arrival = self
@@ -596,7 +596,7 @@ impl Subscription {
         }
     }
 
-    fn by_clocks(&self, first: &Stored, stream: &Stream, before: &Stream) -> Option<u32> {
+    fn by_clocks(&self, first: &StoredPacket, stream: &Stream, before: &Stream) -> Option<u32> {
         let (new, old): (&SenderClock, &SenderClock) =
             (stream.clock.as_ref()?, before.clock.as_ref()?);
         if before.generation != self.segment.generation || before.clock_rate != stream.clock_rate {
@@ -611,7 +611,7 @@ impl Subscription {
     #[must_use]
     pub fn last_layer(&self) -> Option<usize> {
         self.segment
-            .is_something()
+            .has_packets()
             .then_some(usize::from(self.segment.layer))
     }
 

@@ -12,12 +12,12 @@ use flotilla_model::track::{Encryption, Kind, Quality, Track as TrackInfo, Track
 
 use crate::command::PeerId;
 use crate::event::Event;
-use crate::fetch::fetch;
 use crate::forward::rewrite::SharedPacket;
 use crate::forward::select::{LAYERS_MAX, better, choose};
 use crate::forward::subscription::{NO_LAYER, Subscription};
 use crate::forward::{RtpSink, Wire};
 use crate::index::IdMap;
+use crate::prefetch::prefetch;
 use crate::receive::audio_level::AudioLevel;
 use crate::receive::nack::Reordering;
 use crate::receive::stream::{Accepted, Stream};
@@ -282,7 +282,7 @@ impl Track {
         if self.subscriptions.iter().any(Subscription::has_begun) {
             // Running subscriptions are frozen until the new source sends a key frame.
             for layer in &mut self.layers {
-                layer.stream.key_frames.hasten();
+                layer.stream.key_frames.mark_urgent();
             }
         }
     }
@@ -333,8 +333,8 @@ impl Track {
                 // The upstream node relayed nothing during the mute, so the next gap is not loss.
                 layer.stream.expects_gap |= self.inbound.is_some();
                 if needed & 1 << index != 0 && self.kind == Kind::Video {
-                    layer.stream.key_frames.want();
-                    layer.stream.key_frames.hasten();
+                    layer.stream.key_frames.request();
+                    layer.stream.key_frames.mark_urgent();
                 }
             }
         }
@@ -464,7 +464,7 @@ impl Track {
                 self.resume = Some(self.subscriptions[at].peer);
                 return false;
             }
-            prefetch(&self.subscriptions[from..], at - from, is_served, wire);
+            prefetch_ahead(&self.subscriptions[from..], at - from, is_served, wire);
             let subscription = &mut self.subscriptions[at];
             if !is_served(subscription) {
                 continue;
@@ -549,7 +549,7 @@ impl Track {
             let is_usable =
                 layer.stream.highest().is_none() || subscription.accepts(layer.stream.codec);
             if is_usable && self.kind == Kind::Video && layer.is_live && !self.is_muted {
-                layer.stream.key_frames.want();
+                layer.stream.key_frames.request();
             }
         }
     }
@@ -654,7 +654,7 @@ impl Track {
 /// Prefetches the state of a subscriber after `at`. It handles one at a time, because the CPU drops
 /// most of a larger batch.
 #[inline]
-fn prefetch<W: Wire>(
+fn prefetch_ahead<W: Wire>(
     subscriptions: &[Subscription],
     at: usize,
     is_served: impl Fn(&Subscription) -> bool,
@@ -671,7 +671,7 @@ fn prefetch<W: Wire>(
     if let Some(later) = subscriptions.get(at + PREFETCH_DISTANCE)
         && is_served(later)
     {
-        fetch(later);
+        prefetch(later);
         wire.prefetch(later.peer);
     }
 }

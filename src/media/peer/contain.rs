@@ -1,21 +1,20 @@
-//! Keeps a panic inside a protocol library from taking a shard, and every call on it, down.
+//! Catches panics in protocol libraries, so that one connection cannot crash a whole shard.
 //!
-//! Our own parsers do not panic, and what the rtc-* crates are fed is checked first; this is the
-//! last line for what nobody has found yet. The state that was being worked on must be thrown away
-//! by the caller: it may be half changed.
+//! Input to the rtc-* crates is validated first; this is defense in depth. After a panic, the
+//! caller must discard the library's state, which may be inconsistent.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The library panicked; its state is not to be used again.
+/// The library panicked, and its state must not be reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Panicked;
 
 /// Runs `work`, turning a panic into an error.
-pub(super) fn contain<T>(what: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
+pub(super) fn contain<T>(protocol: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|_| {
         tracing::error!(
-            what,
-            "a protocol library panicked; its connection is given up"
+            protocol,
+            "protocol library panicked; closing the connection"
         );
         Panicked
     })

@@ -1,10 +1,9 @@
-//! Tells from its first bytes what a datagram is (RFC 7983, RFC 5761).
+//! Classifies a datagram by its first bytes (RFC 7983, RFC 5761).
 //!
-//! The engine calls it for every datagram of the shard's socket, before it knows the peer. Nothing
-//! is kept here. Relays between nodes share the socket: they begin with a byte of 192 and above,
-//! which RFC 7983 leaves unassigned.
+//! The engine classifies every datagram before it looks up the peer. Relay packets between nodes
+//! share the socket. Their first byte is 192 or higher, which RFC 7983 leaves unassigned.
 
-/// What a datagram is.
+/// The protocol of a datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Class {
     /// A STUN message, for ICE.
@@ -15,13 +14,13 @@ pub enum Class {
     Rtp,
     /// An SRTCP packet.
     Rtcp,
-    /// A packet of another node.
+    /// A relay packet from another node.
     Relay,
-    /// None of these, or too short to be one.
+    /// An unrecognized or truncated datagram.
     Unknown,
 }
 
-/// Shortest message of each class: a header, and for SRTP no less than its tag behind it.
+/// Minimum length in bytes of each class, which is its header length.
 const STUN_LEN_MIN: usize = 20;
 const DTLS_LEN_MIN: usize = 13;
 const RTP_LEN_MIN: usize = 12;
@@ -37,8 +36,8 @@ pub fn classify(datagram: &[u8]) -> Class {
     match first {
         0..=3 if len >= STUN_LEN_MIN => Class::Stun,
         20..=63 if len >= DTLS_LEN_MIN => Class::Dtls,
-        // RTCP packet types 192..=223 are where an RTP packet has its marker bit and payload type,
-        // which RFC 5761 §4 keeps free of 64..=95.
+        // RTCP packet types 192..=223 overlap RTP's marker bit with payload types 64..=95. RFC 5761
+        // §4 forbids those payload types.
         128..=191 if (192..=223).contains(&second) => {
             if len >= RTCP_LEN_MIN {
                 Class::Rtcp

@@ -1,13 +1,10 @@
-//! DTLS 1.2: rtc-dtls behind what it needs to be robust. The node is the DTLS server, except for
-//! clients that are it themselves (`active`).
+//! DTLS 1.2 on top of rtc-dtls (RFC 6347, RFC 5764, RFC 8842). The node is the DTLS server, unless
+//! the client chooses `a=setup:passive` (see `active`).
 //!
-//! The transport feeds datagrams and polls datagrams and events. Between it and rtc-dtls stand
-//! - `record`: passes on whole, expected records only;
-//! - `flight`: our own timers for flights;
-//! - the choice of the SRTP profile, made from the ClientHello before the library's endpoint exists,
-//!   because it would follow the client's order of preference instead of ours.
-//!
-//! RFC 6347, RFC 5764, RFC 8842.
+//! The transport passes in datagrams and polls for datagrams and events. This wrapper adds:
+//! - record validation and handshake reassembly (`record`);
+//! - retransmission timers (`flight`);
+//! - SRTP profile selection by the node's preference, where rtc-dtls would follow the client's.
 
 mod active;
 mod certificate;
@@ -35,73 +32,73 @@ use rtc_shared::error::Error;
 pub use certificate::{Certificate, CertificateError, Fingerprint};
 pub use snapshot::DtlsSnapshot;
 
-use active::{Active, take_sent};
+use active::{Active, drain_transmits};
 use flight::Flight;
-use record::{Content, Reassembly, Record};
+use record::{ContentType, Reassembly, Record};
 
 use crate::discard::Discard;
 use crate::peer::contain::contain;
 use crate::peer::srtp::{self, Profile, SrtpReceiver, SrtpSender};
 
-/// rtc-dtls tells its connections apart by address. Here each has an endpoint of its own, so that
-/// it survives a change of the client's address.
+/// Placeholder address by which rtc-dtls identifies the connection. Each connection has its own
+/// endpoint, so the client's real address may change.
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// Longest handshake; the client gives up by itself after about 30 s.
+/// Timeout for the handshake. Clients also time out after about 30 s.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes taken before the handshake is through.
+/// Maximum encrypted bytes accepted before the handshake completes.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
-/// Handshake records taken after the handshake.
+/// Maximum encrypted handshake records accepted after the handshake completes.
 const LATE_HANDSHAKES_MAX: u32 = 32;
-/// Records of data kept from a client that is not verified yet; more count as lost.
-const HELD_MAX: usize = 16;
-/// Label of RFC 5764 §4.2.
+/// Maximum application data records buffered before the fingerprint is verified.
+const UNVERIFIED_RECORDS_MAX: usize = 16;
+/// Exporter label for SRTP keying material (RFC 5764 §4.2).
 const EXPORTER_LABEL: &str = "EXTRACTOR-dtls_srtp";
 
-/// What happened.
+/// An event for the transport.
 pub(super) enum DtlsEvent {
-    /// The handshake is through and the client is who its description says.
+    /// The handshake completed, and the client's certificate matches its SDP fingerprint.
     Connected,
     /// Decrypted application data.
     Data(Bytes),
     /// The client has closed the connection.
     Closed,
-    /// The connection is over.
+    /// The connection failed for the given reason.
     Failed(&'static str),
 }
 
-/// Where a connection stands.
+/// The state of a DTLS connection.
 enum Phase {
     /// No complete ClientHello yet.
     Listening,
-    /// Handshake.
+    /// The handshake is in progress.
     Handshaking(Box<Endpoint>),
     /// Handshake done, but the client's fingerprint is not known or not checked yet.
     Unverified(Box<Endpoint>),
-    /// Up.
+    /// Established and verified.
     Connected(Box<Endpoint>),
-    /// Over.
+    /// Closed or failed.
     Closed,
 }
 
-/// One connection's DTLS.
+/// The DTLS state of one peer connection.
 pub(super) struct Dtls {
     certificate: Arc<Certificate>,
     phase: Phase,
-    /// The client's, from its description.
+    /// The certificate fingerprint from the client's SDP.
     fingerprint: Option<Fingerprint>,
     reassembly: Reassembly,
     flight: Flight,
-    /// The node is the DTLS client.
+    /// Set if the node is the DTLS client.
     active: Option<Active>,
-    /// Numbers the plain-text records that the library gets to see.
+    /// Sequence counter for the plaintext records passed to rtc-dtls.
     records_in: u64,
     early_bytes: usize,
     late_handshakes: u32,
-    /// Data of a client that is not verified yet.
-    held: Vec<Bytes>,
-    give_up: Option<Instant>,
-    /// The session since it is established, and the number of its next record.
+    /// Application data buffered until the client's fingerprint is verified.
+    unverified_data: Vec<Bytes>,
+    handshake_deadline: Option<Instant>,
+    /// The established session, and the sequence number of its next outgoing record.
     session: Option<DtlsSnapshot>,
     sequence: u64,
     transmits: VecDeque<Bytes>,
@@ -120,8 +117,8 @@ impl Dtls {
             records_in: 0,
             early_bytes: 0,
             late_handshakes: 0,
-            held: Vec::new(),
-            give_up: None,
+            unverified_data: Vec::new(),
+            handshake_deadline: None,
             session: None,
             sequence: 0,
             transmits: VecDeque::new(),
@@ -129,8 +126,8 @@ impl Dtls {
         }
     }
 
-    /// Continues a session from another node. `skip` record numbers are left out, because that node
-    /// may have sent more records than the snapshot knows of and the client refuses used numbers.
+    /// Restores a session from another node. Skips `skip` record sequence numbers, because that
+    /// node may have sent records after the snapshot and the client rejects replays.
     pub(super) fn import(
         now: Instant,
         certificate: Arc<Certificate>,
@@ -161,7 +158,7 @@ impl Dtls {
         Ok(this)
     }
 
-    /// The session as it is now; `None` before the handshake is through.
+    /// Returns a snapshot of the session, or `None` if it is not connected.
     pub(super) fn export(&self) -> Option<DtlsSnapshot> {
         if !self.is_connected() {
             return None;
@@ -169,12 +166,12 @@ impl Dtls {
         Some(self.session.as_ref()?.at(self.sequence))
     }
 
-    /// Number of the next record.
+    /// Returns the sequence number of the next outgoing record.
     pub(super) const fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// SRTP in both directions; `None` if not connected or the client did not ask for SRTP.
+    /// Derives the SRTP contexts. Returns `None` if not connected or SRTP was not negotiated.
     pub(super) fn srtp(&self) -> Option<(SrtpSender, SrtpReceiver)> {
         let Phase::Connected(endpoint) = &self.phase else {
             return None;
@@ -200,14 +197,13 @@ impl Dtls {
         matches!(self.phase, Phase::Connected(_))
     }
 
-    /// The client's fingerprint from its description. If the handshake is already through it is
-    /// checked now, else when it is.
+    /// Sets the fingerprint from the client's SDP. It is verified once the handshake is complete.
     pub(super) fn set_fingerprint(&mut self, now: Instant, fingerprint: Fingerprint) {
         self.fingerprint = Some(fingerprint);
         self.verify(now);
     }
 
-    /// Takes a datagram.
+    /// Handles a datagram of DTLS records.
     pub(super) fn handle(&mut self, now: Instant, datagram: &[u8]) -> Result<(), Discard> {
         if matches!(self.phase, Phase::Closed) {
             return Err(Discard::NotConnected);
@@ -217,36 +213,36 @@ impl Dtls {
         for record in record::split(datagram) {
             let result = record.and_then(|record| self.handle_record(now, &record));
             match result {
-                Ok(again) => repeated |= again,
+                Ok(is_duplicate) => repeated |= is_duplicate,
                 Err(reason) => outcome = Err(reason),
             }
         }
         if repeated {
-            let mut again = VecDeque::new();
-            self.flight.resend_for_repeat(now, &mut again);
-            self.repeat(now, again);
+            let mut datagrams = VecDeque::new();
+            self.flight.handle_peer_retransmit(now, &mut datagrams);
+            self.retransmit(now, datagrams);
         }
         outcome
     }
 
-    /// Takes a record; true if it only repeats what was seen.
+    /// Handles one record. Returns true if it is a handshake retransmission.
     fn handle_record(&mut self, now: Instant, record: &Record<'_>) -> Result<bool, Discard> {
         let established = matches!(self.phase, Phase::Unverified(_) | Phase::Connected(_));
         match (record.epoch, record.content) {
-            // Once keys are in use, plain text is stale or forged; at best it shows that the client
-            // repeats its last flight because it lacks ours.
-            (0, Content::Handshake) if established => Ok(true),
+            // After the handshake, plaintext is stale or forged. A handshake record may mean that
+            // our last flight was lost.
+            (0, ContentType::Handshake) if established => Ok(true),
             (0, _) if established => Err(Discard::DtlsRefused),
-            (0, Content::Handshake) => self.handle_handshake(now, record.payload),
-            (0, Content::ChangeCipherSpec) if record.payload == [1] => {
-                let bytes = self.plain_record(Content::ChangeCipherSpec, record.payload);
+            (0, ContentType::Handshake) => self.handle_handshake(now, record.payload),
+            (0, ContentType::ChangeCipherSpec) if record.payload == [1] => {
+                let bytes = self.plain_record(ContentType::ChangeCipherSpec, record.payload);
                 self.feed(now, &bytes)?;
                 Ok(false)
             }
-            (0, Content::Alert) => self.handle_plain_alert(record.payload),
-            // The DTLS server repeats its last flight, which the node has.
-            (1, Content::Handshake) if established && self.is_active() => Ok(false),
-            (1, Content::Handshake) if established => {
+            (0, ContentType::Alert) => self.handle_plain_alert(record.payload),
+            // The DTLS server retransmitted its last flight, which the node already received.
+            (1, ContentType::Handshake) if established && self.is_active() => Ok(false),
+            (1, ContentType::Handshake) if established => {
                 self.late_handshakes += 1;
                 if self.late_handshakes > LATE_HANDSHAKES_MAX {
                     return Err(Discard::LimitReached);
@@ -254,7 +250,7 @@ impl Dtls {
                 self.feed(now, record.bytes)?;
                 Ok(false)
             }
-            (1, Content::Handshake | Content::Alert | Content::ApplicationData) => {
+            (1, ContentType::Handshake | ContentType::Alert | ContentType::ApplicationData) => {
                 if !established {
                     self.early_bytes += record.bytes.len();
                     if self.early_bytes > EARLY_BYTES_MAX {
@@ -269,7 +265,7 @@ impl Dtls {
     }
 
     fn handle_handshake(&mut self, now: Instant, payload: &[u8]) -> Result<bool, Discard> {
-        // The client said that it would wait for one.
+        // A client that chose `a=setup:passive` must not send a ClientHello.
         if self.is_active() && hello::is_client_hello(payload) {
             return Err(Discard::DtlsRefused);
         }
@@ -278,13 +274,13 @@ impl Dtls {
             if matches!(self.phase, Phase::Listening) {
                 self.start(now, &message)?;
             }
-            let bytes = self.plain_record(Content::Handshake, &message);
+            let bytes = self.plain_record(ContentType::Handshake, &message);
             self.feed(now, &bytes)?;
         }
         Ok(repeated)
     }
 
-    /// Makes the library's endpoint for a first ClientHello.
+    /// Selects the SRTP profile from the first ClientHello and creates the rtc-dtls endpoint.
     fn start(&mut self, now: Instant, message: &[u8]) -> Result<(), Discard> {
         let offered = hello::srtp_profiles(message).ok_or(Discard::Malformed)?;
         let profile = [Profile::Aes128Gcm, Profile::Aes128CmSha1_80]
@@ -293,12 +289,11 @@ impl Dtls {
         let config = self.certificate.config_for(profile);
         let endpoint = Endpoint::new(PEER, TransportProtocol::UDP, Some(config));
         self.phase = Phase::Handshaking(Box::new(endpoint));
-        self.give_up = Some(now + HANDSHAKE_TIMEOUT);
+        self.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
         Ok(())
     }
 
-    /// A fatal plain-text alert before keys are in use ends the handshake: the client is saying that
-    /// it does not like us. Others mean nothing.
+    /// Fails the handshake on a fatal plaintext alert. Discards other plaintext alerts.
     fn handle_plain_alert(&mut self, payload: &[u8]) -> Result<bool, Discard> {
         match payload {
             [2, _] if matches!(self.phase, Phase::Handshaking(_)) => {
@@ -310,14 +305,14 @@ impl Dtls {
         }
     }
 
-    /// A plain-text record with the next number of our own count. The client's numbers are of no
-    /// use here: nothing signs them.
-    fn plain_record(&mut self, content: Content, payload: &[u8]) -> Vec<u8> {
+    /// Builds a plaintext record with a local sequence number, because the client's numbers are
+    /// unauthenticated.
+    fn plain_record(&mut self, content: ContentType, payload: &[u8]) -> Vec<u8> {
         self.records_in += 1;
         record::write(content, self.records_in, payload)
     }
 
-    /// Gives the library one record and takes what it makes of it.
+    /// Passes one record to rtc-dtls and collects the resulting datagrams and events.
     fn feed(&mut self, now: Instant, record: &[u8]) -> Result<(), Discard> {
         let (endpoint, handshaking) = match &mut self.phase {
             Phase::Handshaking(endpoint) => (endpoint, true),
@@ -329,10 +324,10 @@ impl Dtls {
             endpoint.read(now, PEER, None, BytesMut::from(record))
         });
         let Ok(read) = read else {
-            self.fail("DTLS broke");
+            self.fail("internal DTLS error");
             return Err(Discard::DtlsRefused);
         };
-        let mut sent = take_sent(endpoint);
+        let mut sent = drain_transmits(endpoint);
         if let Some(active) = self.active.as_mut().filter(|_| !sent.is_empty()) {
             active.begin_flight(&mut sent);
         }
@@ -372,7 +367,7 @@ impl Dtls {
                     self.flight.mark_last();
                 }
                 self.reassembly = Reassembly::default();
-                self.give_up = None;
+                self.handshake_deadline = None;
                 self.phase = match std::mem::replace(&mut self.phase, Phase::Closed) {
                     Phase::Handshaking(endpoint) => Phase::Unverified(endpoint),
                     other => other,
@@ -380,26 +375,28 @@ impl Dtls {
                 self.verify(now);
             }
             EndpointEvent::ApplicationData(data) if self.is_connected() => {
-                // The client has our last flight, or it would have no keys.
+                // Application data implies that the client received our last flight.
                 self.flight.end();
                 self.events.push_back(DtlsEvent::Data(data.freeze()));
             }
-            // The description may come after the handshake; what the client says until then waits.
-            EndpointEvent::ApplicationData(data) if self.held.len() < HELD_MAX => {
-                self.held.push(data.freeze());
+            // The SDP fingerprint may arrive after the handshake. Buffer data until then.
+            EndpointEvent::ApplicationData(data)
+                if self.unverified_data.len() < UNVERIFIED_RECORDS_MAX =>
+            {
+                self.unverified_data.push(data.freeze());
             }
-            // No failure: a client does so when it leaves.
+            // Not a failure: clients send close_notify when they leave.
             EndpointEvent::PeerClosed => {
                 self.phase = Phase::Closed;
                 self.flight.end();
-                self.give_up = None;
+                self.handshake_deadline = None;
                 self.events.push_back(DtlsEvent::Closed);
             }
             _ => {}
         }
     }
 
-    /// Compares the certificate that the client proved to own with its description.
+    /// Verifies the client's certificate against its SDP fingerprint.
     fn verify(&mut self, now: Instant) {
         let (Phase::Unverified(endpoint), Some(expected)) = (&self.phase, self.fingerprint) else {
             return;
@@ -412,7 +409,7 @@ impl Dtls {
         if !matches {
             self.close(now, true);
             self.events.push_back(DtlsEvent::Failed(
-                "the client's certificate is not the described one",
+                "the client's certificate does not match its SDP fingerprint",
             ));
             return;
         }
@@ -425,14 +422,15 @@ impl Dtls {
             self.sequence = self.sequence.max(sent);
             self.phase = Phase::Connected(endpoint);
             self.events.push_back(DtlsEvent::Connected);
-            self.events.extend(self.held.drain(..).map(DtlsEvent::Data));
+            self.events
+                .extend(self.unverified_data.drain(..).map(DtlsEvent::Data));
         }
     }
 
     fn fail(&mut self, reason: &'static str) {
         self.phase = Phase::Closed;
         self.flight.end();
-        self.give_up = None;
+        self.handshake_deadline = None;
         self.events.push_back(DtlsEvent::Failed(reason));
     }
 
@@ -453,8 +451,7 @@ impl Dtls {
         Ok(())
     }
 
-    /// Ends the connection; with an alert to the client or, when another node takes the session
-    /// over, without.
+    /// Closes the connection. Sends close_notify if `alert` is set; a takeover closes silently.
     pub(super) fn close(&mut self, now: Instant, alert: bool) {
         let phase = std::mem::replace(&mut self.phase, Phase::Closed);
         if let Phase::Handshaking(mut endpoint)
@@ -468,7 +465,7 @@ impl Dtls {
             }
         }
         self.flight.end();
-        self.give_up = None;
+        self.handshake_deadline = None;
     }
 
     pub(super) fn poll_transmit(&mut self) -> Option<Bytes> {
@@ -480,18 +477,21 @@ impl Dtls {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        [self.flight.deadline(), self.give_up]
+        [self.flight.deadline(), self.handshake_deadline]
             .into_iter()
             .flatten()
             .min()
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        let mut again = VecDeque::new();
-        self.flight.handle_timeout(now, &mut again);
-        self.repeat(now, again);
-        if self.give_up.is_some_and(|give_up| now >= give_up) {
-            self.fail("the DTLS handshake took too long");
+        let mut datagrams = VecDeque::new();
+        self.flight.handle_timeout(now, &mut datagrams);
+        self.retransmit(now, datagrams);
+        if self
+            .handshake_deadline
+            .is_some_and(|handshake_deadline| now >= handshake_deadline)
+        {
+            self.fail("the DTLS handshake timed out");
         }
     }
 }

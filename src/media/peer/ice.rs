@@ -1,9 +1,8 @@
-//! ICE-lite: answers checks, follows the client's nomination, and notices when checks stop.
+//! An ICE-lite agent (RFC 8445 §2.5, §7.3, §8.2; RFC 8489).
 //!
-//! The transport feeds it STUN messages that carry one of its user fragments and sends what it
-//! answers. A lite agent is always controlled, sends no check of its own, and learns every address
-//! of the client from the checks that arrive. The client's checks are its consent as well
-//! (RFC 7675 is for agents that send them). RFC 8445 §2.5, §7.3, §8.2; RFC 8489.
+//! The transport passes in STUN requests and sends the responses. A lite agent is always controlled
+//! and sends no checks. It learns the client's addresses from incoming checks and follows its
+//! nomination. Those checks also serve as consent, so the connection times out when they stop.
 
 pub(crate) mod message;
 
@@ -18,14 +17,14 @@ use bytes::Bytes;
 use rand::{Rng, RngCore};
 
 pub use message::request_ufrag;
-use message::{Request, Verdict};
+use message::{Request, RequestKind};
 
 use crate::discard::Discard;
-use crate::fetch::fetch;
 use crate::path::Path;
+use crate::prefetch::prefetch;
 use crate::takeover::snapshot::PathSnapshot;
 
-/// User fragment and password of one end.
+/// The ICE username fragment (ufrag) and password of one endpoint.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
     /// `a=ice-ufrag`.
@@ -43,11 +42,11 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// Characters of a user fragment: 72 bits, so that no two in a cluster are ever equal.
+/// Length of a ufrag in characters. Its 72 bits make collisions in a cluster negligible.
 const UFRAG_LEN: usize = 12;
-/// Characters of a password: 192 bits, RFC 8445 wants 128.
+/// Length of a password in characters: 192 bits, where RFC 8445 requires 128.
 const PWD_LEN: usize = 32;
-/// The alphabet of both.
+/// The characters allowed in ufrags and passwords.
 const ICE_CHARS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 impl Credentials {
@@ -64,14 +63,14 @@ impl Credentials {
     }
 }
 
-/// How long to wait for checks.
+/// Timeouts for the client's connectivity checks.
 #[derive(Clone, Copy, Debug)]
 pub struct IceTimeouts {
-    /// First check after the client's description is known.
+    /// Timeout for the first check, counted from receiving the client's SDP.
     pub connect: Duration,
-    /// Without a check for so long a connection counts as disconnected.
+    /// Time without a check after which the state becomes `Disconnected`.
     pub disconnected: Duration,
-    /// So much longer and it failed.
+    /// Time in `Disconnected` after which the state becomes `Failed`.
     pub failed: Duration,
 }
 
@@ -85,53 +84,52 @@ impl Default for IceTimeouts {
     }
 }
 
-/// Where ICE stands.
+/// The ICE connection state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IceState {
     /// No check arrived yet.
     Waiting,
-    /// Checks arrive.
+    /// A valid check arrived recently.
     Connected,
-    /// Checks stopped a while ago; they may come back.
+    /// Checks have stopped, but the connection may still recover.
     Disconnected,
-    /// Given up. A restart may revive it.
+    /// The connection timed out. An ICE restart can recover it.
     Failed,
 }
 
-/// What a check or the time changed.
+/// A state change caused by a check or a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum IceChange {
     /// The first check arrived, or the first after [`IceState::Disconnected`].
     Connected,
     /// The client nominated an address with the newest credentials after a restart.
     Restarted,
-    /// Checks stopped for good.
+    /// The connection timed out.
     Failed,
 }
 
-/// Addresses of the client kept at most; the one checked least recently goes.
+/// Maximum number of validated client addresses. The least recently checked is evicted.
 const REMOTES_MAX: usize = 8;
-/// Generations of credentials that are valid at once: the current one and those of restarts that
-/// the client has not finished.
+/// Maximum number of credential generations that are valid at once during unfinished ICE restarts.
 const GENERATIONS_MAX: usize = 3;
-/// Answers kept at most until the transport takes them; more are not sent.
+/// Maximum number of queued STUN responses. Further responses are dropped.
 const TRANSMITS_MAX: usize = 64;
 
-/// One connection's agent.
+/// The ICE-lite agent of one peer connection.
 pub(super) struct IceAgent {
     timeouts: IceTimeouts,
-    /// Newest first.
+    /// Valid local credentials, newest first.
     local: VecDeque<Credentials>,
-    /// Client's user fragment, once its description is known.
+    /// The ufrag from the client's SDP, once received.
     remote_ufrag: Option<String>,
     /// The address the client nominated last.
     nominated: Option<Path>,
     /// Addresses that passed a check, most recent last.
     remotes: Vec<Path>,
     state: IceState,
-    /// A restart waits for its nomination.
+    /// Whether an ICE restart is waiting for a nomination.
     restarting: bool,
-    /// When what is waited for must have come.
+    /// When the current state times out.
     deadline: Option<Instant>,
     transmits: VecDeque<(Path, Bytes)>,
     retired: VecDeque<String>,
@@ -153,8 +151,7 @@ impl IceAgent {
         }
     }
 
-    /// Goes on with the agent of another node, as if its client had just been heard on the path that it
-    /// nominated there.
+    /// Restores another node's agent, as if a check had just arrived on the nominated path.
     pub(super) fn restore(now: Instant, timeouts: IceTimeouts, path: &PathSnapshot) -> Self {
         let client = path.path();
         let local = path.credentials.iter().map(|(ufrag, pwd)| Credentials {
@@ -168,7 +165,7 @@ impl IceAgent {
             nominated: Some(client),
             remotes: vec![client],
             state: IceState::Connected,
-            // A restart that was under way goes on: its credentials come first.
+            // Several generations of credentials mean that an ICE restart was in progress.
             restarting: path.credentials.len() > 1,
             deadline: Some(now + timeouts.disconnected),
             transmits: VecDeque::new(),
@@ -176,7 +173,7 @@ impl IceAgent {
         }
     }
 
-    /// What [`Self::restore`] needs elsewhere, without streams; `None` before there is a path.
+    /// Returns the ICE state for a takeover, without streams. `None` before a path is nominated.
     pub(super) fn path_snapshot(&self) -> Option<PathSnapshot> {
         let client = self.nominated?;
         let credentials = self.local.iter();
@@ -192,26 +189,26 @@ impl IceAgent {
         })
     }
 
-    /// User fragments that checks may name.
+    /// Returns the local ufrags that are currently valid.
     pub(super) fn ufrags(&self) -> impl Iterator<Item = &str> {
         self.local.iter().map(|local| local.ufrag.as_str())
     }
 
     /// Credentials for the next description.
     pub(super) fn local(&self) -> &Credentials {
-        // There is always one: made in `new`, and `restart` adds before anything is removed.
+        // Never empty: `new` adds credentials, and `restart` adds before it removes.
         &self.local[0]
     }
 
-    /// Makes new credentials. The old ones, and the old path, stay good until the client has
-    /// nominated a path with the new ones.
+    /// Generates new credentials. The old credentials and path stay valid until the client
+    /// nominates a path with the new ones.
     pub(super) fn restart(&mut self, now: Instant, rng: &mut (impl RngCore + ?Sized)) {
         self.local.push_front(Credentials::random(rng));
         while self.local.len() > GENERATIONS_MAX {
             self.retire_oldest();
         }
         self.restarting = true;
-        // The client's checks may come before its description with the new fragment.
+        // Checks may arrive before the SDP that has the client's new ufrag.
         self.remote_ufrag = None;
         if matches!(self.state, IceState::Failed | IceState::Waiting) {
             self.state = IceState::Waiting;
@@ -219,7 +216,7 @@ impl IceAgent {
         }
     }
 
-    /// The client's description is known: from now on its checks are expected.
+    /// Sets the ufrag from the client's SDP and starts the connect timeout.
     pub(super) fn set_remote(&mut self, now: Instant, ufrag: &str) {
         self.remote_ufrag = Some(ufrag.to_owned());
         if self.state == IceState::Waiting && self.deadline.is_none() {
@@ -227,14 +224,14 @@ impl IceAgent {
         }
     }
 
-    /// Where to send: the nominated address, until there is one the first that passed a check.
+    /// Returns the path to send on: the nominated one, or else the first that passed a check.
     pub(super) fn remote(&self) -> Option<Path> {
         self.nominated.or_else(|| self.remotes.first().copied())
     }
 
-    /// Its remote address will be needed soon.
-    pub(super) fn fetch(&self) {
-        fetch(&self.nominated);
+    /// Prefetches the nominated path into the CPU cache.
+    pub(super) fn prefetch(&self) {
+        prefetch(&self.nominated);
     }
 
     pub(super) fn nominated(&self) -> Option<Path> {
@@ -258,12 +255,12 @@ impl IceAgent {
         self.transmits.pop_front()
     }
 
-    /// A user fragment of ours that is no longer valid.
+    /// Returns the next local ufrag that is no longer valid.
     pub(super) fn poll_retired(&mut self) -> Option<String> {
         self.retired.pop_front()
     }
 
-    /// Takes a STUN message.
+    /// Handles a STUN binding request and queues the response.
     pub(super) fn handle(
         &mut self,
         now: Instant,
@@ -283,38 +280,38 @@ impl IceAgent {
             return Err(Discard::StunRefused);
         }
         match request.verify(&self.local[generation].pwd)? {
-            Verdict::Check { nominates } => {
-                let answer = request.success(from.remote(), &self.local[generation].pwd)?;
-                self.send(from, answer);
-                Ok(self.passed(now, from, nominates, generation))
+            RequestKind::Check { nominates } => {
+                let response = request.success(from.remote(), &self.local[generation].pwd)?;
+                self.send(from, response);
+                Ok(self.handle_valid_check(now, from, nominates, generation))
             }
-            Verdict::RoleConflict => {
-                let answer = request.role_conflict(&self.local[generation].pwd)?;
-                self.send(from, answer);
+            RequestKind::RoleConflict => {
+                let response = request.role_conflict(&self.local[generation].pwd)?;
+                self.send(from, response);
                 Err(Discard::StunRefused)
             }
-            Verdict::UnknownAttributes(unknown) => {
-                let answer = request.unknown_attributes(unknown, &self.local[generation].pwd)?;
-                self.send(from, answer);
+            RequestKind::UnknownAttributes(unknown) => {
+                let response = request.unknown_attributes(unknown, &self.local[generation].pwd)?;
+                self.send(from, response);
                 Err(Discard::StunRefused)
             }
         }
     }
 
-    /// Notes a check that was answered.
-    fn passed(
+    /// Updates the state and the nomination after a successful check.
+    fn handle_valid_check(
         &mut self,
         now: Instant,
         from: Path,
         nominates: bool,
         generation: usize,
     ) -> Option<IceChange> {
-        self.remember(from);
+        self.record_remote(from);
         let connected = self.state != IceState::Connected;
         self.state = IceState::Connected;
         self.deadline = Some(now + self.timeouts.disconnected);
 
-        // Once a new generation has a nominated path, a late check of the old path moves nothing.
+        // Old credentials can nominate only while the restart is unfinished.
         if nominates && (generation == 0 || self.restarting) {
             self.nominated = Some(from);
         }
@@ -328,9 +325,9 @@ impl IceAgent {
         connected.then_some(IceChange::Connected)
     }
 
-    fn remember(&mut self, from: Path) {
+    fn record_remote(&mut self, from: Path) {
         if let Some(at) = self.remotes.iter().position(|remote| *remote == from) {
-            // Order matters only for what to forget and for the first address before nomination.
+            // Move to the back for LRU eviction. Before nomination, the first path must stay first.
             if self.nominated.is_some() {
                 self.remotes[at..].rotate_left(1);
             }
@@ -348,9 +345,9 @@ impl IceAgent {
         }
     }
 
-    fn send(&mut self, to: Path, answer: Bytes) {
+    fn send(&mut self, to: Path, response: Bytes) {
         if self.transmits.len() < TRANSMITS_MAX {
-            self.transmits.push_back((to, answer));
+            self.transmits.push_back((to, response));
         }
     }
 
@@ -380,9 +377,9 @@ impl IceAgent {
 /// An address at which clients reach a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Candidate {
-    /// Its UDP socket.
+    /// The shard's UDP socket.
     Udp(SocketAddr),
-    /// The node's TCP port, which waits for connections (RFC 6544).
+    /// The node's passive TCP port (RFC 6544).
     Tcp(SocketAddr),
 }
 
@@ -396,7 +393,7 @@ pub fn candidate(index: usize, candidate: Candidate) -> String {
     };
     let local_preference = 65_535_u32.saturating_sub(u32::try_from(index).unwrap_or(u32::MAX));
     let priority = (preference << 24) | (local_preference << 8) | 255;
-    // The foundation tells apart base addresses and protocols.
+    // The foundation must differ between base addresses and between protocols.
     let foundation = match address.ip() {
         IpAddr::V4(ip) => u32::from(ip),
         IpAddr::V6(ip) => ip.octets().chunks_exact(4).fold(1, |hash: u32, chunk| {

@@ -1,19 +1,18 @@
-//! What one peer connection has agreed on, and what it must agree on next.
+//! The SDP offer/answer state of one peer connection, owned by the engine.
 //!
-//! The engine feeds offers, answers, publications and subscriptions; it gets back descriptions to
-//! send, wishes ([`Due`]) and the sections that the router receives on and sends on. In v1 and for a
-//! v0 publisher the client offers (`answer.rs`); to a v0 subscriber the engine offers (`offer.rs`).
-//! Published tracks find their sections in `publish.rs`; connections that had another home begin in
-//! `restore.rs`. One value per peer, owned by the engine.
+//! Inputs are offers, answers, publications and subscriptions. Outputs are descriptions, pending
+//! actions ([`Due`]) and the router's media sections. A v1 client has a single peer connection; a
+//! v0 client has one for publishing and one for subscribing. The engine offers only to v0
+//! subscribers (`offer.rs`) and otherwise answers (`answer.rs`).
 //!
 //! ```text
-//! Subscribe ─► wanted ─► free section of its kind ─► next description carries it ─► router sends
-//!                 └─ none free: Due::SectionsNeeded (v1) / a new section (v0)
+//! subscribe ─► free section of its kind ─► next description has the track ─► router sends
+//!     └─ none free: Due::SectionsNeeded (v1) / a new section (v0)
 //! ```
 //!
-//! Life of a section that the engine sends on: `Free` → `Bound` → `Draining` (unsubscribed, but the
-//! client still believes in the track) → a description that says inactive → `Free`. The inactive
-//! step is what makes clients drop the old track and notice the next one.
+//! A sending section cycles through `Free`, `Bound` and `Draining`. It is free again once a
+//! description has marked it inactive. Clients need that step to remove the old track and detect
+//! the next one.
 
 mod answer;
 mod choice;
@@ -36,26 +35,26 @@ use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::{Direction, Media, Msid, ParseError, Setup};
 
 pub use answer::Offer;
-pub use restore::shown_fingerprint;
+pub use restore::server_fingerprint;
 
 use publish::{Publication, Receive};
 
-/// How long changes are collected before they are negotiated: joins bring them in bursts. A higher
-/// value saves round trips and delays the first picture.
-const GATHER: Duration = Duration::from_millis(10);
-/// Least time between offers that change tracks, as LiveKit has it. A lower value makes joins of many
-/// quicker, and clients work on several offers at once.
-const PACE: Duration = Duration::from_millis(150);
-/// How long a section carries nothing after its track has ended, as long as there is room for others.
-/// Clients built on pion start and stop receivers a while after they have answered: a late one took
-/// the next track's section. A higher value makes descriptions longer while tracks change quickly.
-const REST: Duration = Duration::from_secs(3);
-/// How long a v1 client has to offer the sections it was asked for before it is asked again.
-const SECTIONS_PATIENCE: Duration = Duration::from_secs(3);
-/// How long a v0 client has to answer; LiveKit's own figure.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
+/// Delay that batches changes into one negotiation. A higher value saves round trips but delays the
+/// first frame.
+const DEBOUNCE: Duration = Duration::from_millis(10);
+/// Minimum interval between offers that change tracks, as in LiveKit. A lower value speeds up mass
+/// joins, but makes clients process overlapping offers.
+const OFFER_INTERVAL_MIN: Duration = Duration::from_millis(150);
+/// Delay before a section is reused, unless the section limit is reached. Pion-based clients start
+/// and stop receivers some time after answering. A higher value lengthens the SDP when tracks
+/// change quickly.
+const REUSE_DELAY: Duration = Duration::from_secs(3);
+/// Timeout for a v1 client to offer the requested sections, after which the request is repeated.
+const SECTIONS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a v0 client's answer, as in LiveKit.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The engine's side of the transport, as it stands in descriptions.
+/// The engine's transport parameters for SDP.
 #[derive(Debug)]
 pub struct Local<'a> {
     /// ICE user name fragment.
@@ -66,128 +65,128 @@ pub struct Local<'a> {
     pub fingerprint: Fingerprint,
     /// The node's DTLS role, for answers; offers leave it to the client.
     pub setup: Setup,
-    /// Where the engine can be reached.
+    /// The engine's ICE candidates.
     pub candidates: &'a [super::ice::Candidate],
     /// SCTP port.
     pub sctp_port: u16,
-    /// Largest data-channel message taken, bytes.
+    /// Maximum accepted data-channel message size in bytes.
     pub message_bytes_max: u64,
 }
 
-/// The client's side of the transport.
+/// The transport parameters from the client's SDP.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Remote {
     /// ICE user name fragment.
     pub ufrag: String,
     /// ICE password.
     pub pwd: String,
-    /// Fingerprint of its certificate.
+    /// Fingerprint of the client's certificate.
     pub fingerprint: Fingerprint,
-    /// Its DTLS role, as it offers or chooses it.
+    /// The client's DTLS role.
     pub setup: Setup,
 }
 
-/// A description for the client.
+/// An offer or answer to send to the client.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Written {
-    /// SDP.
+pub struct LocalDescription {
+    /// The SDP text.
     pub sdp: String,
-    /// Section → track sent on it.
+    /// The track sent on each section, by mid.
     pub mid_to_track: BTreeMap<String, TrackSid>,
 }
 
-/// What the negotiation wants to happen now.
+/// An action or event that the engine must handle now.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Due {
     /// v1: ask the client to offer again with this many more receiving sections.
     SectionsNeeded {
-        /// Audio.
+        /// Number of additional audio sections.
         audio: u32,
-        /// Video.
+        /// Number of additional video sections.
         video: u32,
     },
     /// v0 subscriber: write the next offer ([`Negotiation::write_offer`]).
     Offer,
-    /// Publications were bound to sections by kind; tell the router.
+    /// Publications were bound to sections by media kind. The router needs the new sections.
     Bound,
-    /// The client left an offer unanswered.
+    /// The client did not answer an offer in time.
     Unanswered,
-    /// A subscribed track is not sent: the client does not take its codec.
+    /// A subscribed track cannot be sent, because the client does not support its codec.
     CodecUnsupported(TrackSid),
 }
 
 /// Why a client's description cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refusal {
-    /// Not readable.
+pub enum NegotiationError {
+    /// The SDP could not be parsed.
     #[error(transparent)]
-    Unreadable(#[from] ParseError),
-    /// An offer where the engine offers, or an answer where the client does.
-    #[error("this peer connection does not take {0}s")]
+    Parse(#[from] ParseError),
+    /// The client sent an offer instead of an answer, or the reverse.
+    #[error("this peer connection does not accept {0}s")]
     WrongDirection(&'static str),
     /// An answer to an offer that is not outstanding.
     #[error("no offer {0} is waiting for an answer")]
     NotOutstanding(u32),
-    /// Nothing in it.
+    /// The description has no media section.
     #[error("the description has no media section")]
     Empty,
     /// A section outside the bundle.
     #[error("section {0} is not bundled; all sections must share one transport")]
     NotBundled(String),
-    /// A section with RTCP on a port of its own.
+    /// A section lacks `a=rtcp-mux`.
     #[error("section {0} does not multiplex RTCP")]
     NotMultiplexed(String),
-    /// Transport attribute missing.
+    /// A required transport attribute is missing.
     #[error("the description has no {0}")]
     Missing(&'static str),
-    /// An answer that leaves the DTLS role open.
-    #[error("an answer must say setup:active or setup:passive")]
+    /// An answer has `a=setup:actpass`.
+    #[error("an answer must have setup:active or setup:passive")]
     Role,
-    /// Another certificate than before.
+    /// The certificate fingerprint differs from the previous description.
     #[error("the certificate fingerprint changed; a new peer connection is needed")]
     Certificate,
-    /// Fewer sections than before.
+    /// The number of sections does not fit the previous description.
     #[error("the description has {found} sections where at least {expected} are needed")]
-    SectionsVanished {
-        /// As agreed before.
+    SectionCount {
+        /// Number of sections previously negotiated.
         expected: usize,
-        /// Now.
+        /// Number of sections in this description.
         found: usize,
     },
     /// Section order or kind changed.
-    #[error("section {0} does not match the one agreed on before")]
+    #[error("section {0} does not match the previous description")]
     SectionChanged(usize),
     /// Too many sections.
     #[error("more than {0} media sections")]
     TooManySections(usize),
 }
 
-/// A media section as agreed on.
+/// A negotiated media section.
 #[derive(Debug)]
 struct Section {
     mid: String,
     media: Media,
     protocol: String,
-    /// For a refused section's `m=` line.
+    /// The format to echo in the `m=` line if the section is rejected.
     first_format: String,
     rejected: bool,
-    /// As the client said it, or would say it, seen from the client.
+    /// The direction from the client's point of view.
     direction: Direction,
     codecs: Vec<Accepted>,
     extensions: Vec<(Extension, u8)>,
-    /// The client sends here.
+    /// Receive state, if the client sends on this section.
     receive: Option<Receive>,
     slot: Slot,
 }
 
-/// Whether the engine sends on a section.
+/// The engine's send state on a section.
 #[derive(Debug)]
 enum Slot {
-    /// Nothing; `since` is the description that first said so (0: it never carried a track).
+    /// No track. `since` is the SDP version that freed the section, or 0 if it was never used.
     Free { since: u64 },
-    /// A track.
+    /// Assigned to a subscribed track.
     Bound(Assignment),
-    /// Unsubscribed, but not yet said so in a description.
+    /// Unsubscribed, but no description has marked the section inactive yet.
     Draining,
 }
 
@@ -197,30 +196,30 @@ struct Assignment {
     stream: String,
     ssrc: u32,
     rtx_ssrc: u32,
-    /// The client has been told (v1) or has agreed (v0): packets may flow.
-    settled: bool,
+    /// Whether packets may be sent: the answer has been written (v1) or received (v0).
+    is_negotiated: bool,
 }
 
-/// A track that the peer is to receive.
+/// A track that the peer subscribes to.
 #[derive(Debug)]
-struct Wanted {
+struct Subscription {
     track: TrackSid,
     stream: String,
     kind: Kind,
-    /// Known once the publisher's section is negotiated.
+    /// The track's codec, once the publisher has negotiated it.
     format: Option<Format>,
-    /// Its sound has two channels.
+    /// Whether the track is stereo audio.
     is_stereo: bool,
-    /// The client does not take it.
+    /// Whether the client rejected the track or lacks its codec.
     refused: bool,
 }
 
 /// Limits of one peer.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Most media sections.
+    /// Maximum number of media sections.
     pub sections_max: usize,
-    /// Most tracks published, and most subscribed.
+    /// Maximum number of published tracks, and separately of subscribed tracks.
     pub tracks_max: usize,
 }
 
@@ -233,15 +232,15 @@ impl Default for Limits {
     }
 }
 
-/// A wish for more sections that the client has not fulfilled yet.
+/// An outstanding request that a v1 client offer more sections.
 #[derive(Debug)]
-struct Requested {
+struct SectionRequest {
     audio_total: usize,
     video_total: usize,
     until: Instant,
 }
 
-/// See the module's documentation.
+/// The SDP offer/answer state machine of one peer connection.
 #[derive(Debug)]
 pub struct Negotiation {
     role: PeerRole,
@@ -250,38 +249,39 @@ pub struct Negotiation {
     version: u64,
     sections: Vec<Section>,
     published: BTreeMap<TrackSid, Publication>,
-    wanted: Vec<Wanted>,
+    subscriptions: Vec<Subscription>,
     remote: Option<Remote>,
-    /// The next offer that changes tracks waits for this.
+    /// Earliest time for the next offer that changes tracks.
     paced_until: Option<Instant>,
-    /// Sections whose track has ended, and until when each rests.
-    resting: Vec<(String, Instant)>,
+    /// Mids of recently freed sections, each with the time at which it may be reused.
+    reusable_at: Vec<(String, Instant)>,
     /// The client understands one- and two-byte header extensions in one stream (RFC 8285 §6).
     allows_mixed: bool,
-    /// Most sections that the client was ever asked to have.
-    asked_for: usize,
-    /// Something is to be negotiated from this time on.
+    /// Highest total number of sections requested from the client.
+    requested_sections_max: usize,
+    /// When to negotiate the pending changes.
     negotiate_at: Option<Instant>,
-    requested: Option<Requested>,
+    requested: Option<SectionRequest>,
     next_offer: u32,
     outstanding: Option<offer::Outstanding>,
-    /// Publications wait for the time when they may take any section of their kind.
+    /// When to bind unmatched publications to sections by media kind.
     bind_at: Option<Instant>,
-    /// Continues another node's connection and waits for the client to be back.
-    is_held: bool,
-    /// Until then tracks that another node sent keep their sections without a subscription.
-    claim_by: Option<Instant>,
-    /// SSRCs that another node sent under with this connection's keys.
-    used_elsewhere: Vec<u32>,
+    /// Whether negotiation is suspended after a takeover, until the client resumes.
+    awaiting_resume: bool,
+    /// When restored sections that still have no subscription are released.
+    claim_deadline: Option<Instant>,
+    /// SSRCs that a previous home used with this connection's SRTP keys.
+    reserved_ssrcs: Vec<u32>,
     quirks: Quirks,
-    /// Codecs that a v0 subscriber does not take, by MIME type.
+    /// MIME types of the codecs that a v0 subscriber does not support.
     missing_codecs: Vec<&'static str>,
-    /// Tracks that were given up for that, until they have been reported.
+    /// Tracks still to be reported as [`Due::CodecUnsupported`].
     unsupported: VecDeque<(Instant, TrackSid)>,
 }
 
 impl Negotiation {
-    /// Starts one. A v0 subscriber has its data section from the beginning and is offered it soon.
+    /// Creates the initial state. For a v0 subscriber, schedules an offer with only the data
+    /// section.
     pub fn new(now: Instant, role: PeerRole, limits: Limits, rng: &mut impl Rng) -> Self {
         let mut negotiation = Self {
             role,
@@ -290,38 +290,38 @@ impl Negotiation {
             version: 0,
             sections: Vec::new(),
             published: BTreeMap::new(),
-            wanted: Vec::new(),
+            subscriptions: Vec::new(),
             remote: None,
             paced_until: None,
-            resting: Vec::new(),
+            reusable_at: Vec::new(),
             allows_mixed: role == PeerRole::Subscriber,
-            asked_for: 0,
+            requested_sections_max: 0,
             negotiate_at: None,
             requested: None,
             next_offer: rng.random_range(1..=256),
             outstanding: None,
             bind_at: None,
-            is_held: false,
-            claim_by: None,
-            used_elsewhere: Vec::new(),
+            awaiting_resume: false,
+            claim_deadline: None,
+            reserved_ssrcs: Vec::new(),
             quirks: Quirks::default(),
             missing_codecs: Vec::new(),
             unsupported: VecDeque::new(),
         };
         if role == PeerRole::Subscriber {
             negotiation.sections.push(offer::data_section());
-            negotiation.negotiate_at = Some(now + GATHER);
+            negotiation.negotiate_at = Some(now + DEBOUNCE);
         }
         negotiation
     }
 
-    /// The client's transport parameters, once a description brought them.
+    /// Returns the client's transport parameters, once its SDP has arrived.
     pub fn remote(&self) -> Option<&Remote> {
         self.remote.as_ref()
     }
 
-    /// Asks for a track to be sent to the peer. Says `false` when the limit is reached. Repeated, it
-    /// changes nothing but a stream id that has not been used yet.
+    /// Subscribes the peer to a track, or updates the subscription. A section that is already
+    /// assigned keeps its stream id. Returns `false` if the track limit is reached.
     pub fn subscribe(
         &mut self,
         now: Instant,
@@ -330,15 +330,19 @@ impl Negotiation {
         kind: Kind,
         format: Option<Format>,
     ) -> bool {
-        if let Some(wanted) = self.wanted.iter_mut().find(|wanted| wanted.track == *track) {
-            stream.clone_into(&mut wanted.stream);
-            // What the client did not take it is offered again only in another codec.
-            wanted.refused &= format.is_none() || format == wanted.format;
-            wanted.format = format.or(wanted.format);
+        if let Some(sub) = self
+            .subscriptions
+            .iter_mut()
+            .find(|sub| sub.track == *track)
+        {
+            stream.clone_into(&mut sub.stream);
+            // Offer a rejected track again only if its codec changed.
+            sub.refused &= format.is_none() || format == sub.format;
+            sub.format = format.or(sub.format);
             // A restored section may have been of another kind.
-            wanted.kind = kind;
-        } else if self.wanted.len() < self.limits.tracks_max {
-            self.wanted.push(Wanted {
+            sub.kind = kind;
+        } else if self.subscriptions.len() < self.limits.tracks_max {
+            self.subscriptions.push(Subscription {
                 track: track.clone(),
                 stream: stream.to_owned(),
                 kind,
@@ -357,40 +361,46 @@ impl Negotiation {
             }
         }
         self.check_codecs(now);
-        if self.pending().any(|wanted| wanted.track == *track) {
-            self.gather(now);
+        if self.pending().any(|sub| sub.track == *track) {
+            self.schedule_negotiation(now);
         }
         true
     }
 
-    /// Whether a subscribed track has two channels: the client is told in the next description that
-    /// carries it.
+    /// Sets whether a subscribed track is stereo. Takes effect in the next description.
     pub fn set_stereo(&mut self, track: &TrackSid, is_stereo: bool) {
-        if let Some(wanted) = self.wanted.iter_mut().find(|w| w.track == *track) {
-            wanted.is_stereo = is_stereo;
+        if let Some(sub) = self
+            .subscriptions
+            .iter_mut()
+            .find(|sub| sub.track == *track)
+        {
+            sub.is_stereo = is_stereo;
         }
     }
 
-    /// A subscribed track's codec became known or changed. Says whether that changes what the
-    /// router must know; no negotiation is needed, as sections carry all codecs that the client
-    /// takes.
+    /// Sets a subscribed track's codec and returns whether it changed. Usually needs no
+    /// renegotiation, because sections list all codecs that the client supports.
     pub fn set_format(&mut self, now: Instant, track: &TrackSid, format: Format) -> bool {
-        let Some(wanted) = self.wanted.iter_mut().find(|w| w.track == *track) else {
+        let Some(sub) = self
+            .subscriptions
+            .iter_mut()
+            .find(|sub| sub.track == *track)
+        else {
             return false;
         };
-        if wanted.format.replace(format) == Some(format) {
+        if sub.format.replace(format) == Some(format) {
             return false;
         }
-        if std::mem::take(&mut wanted.refused) {
-            self.gather(now);
+        if std::mem::take(&mut sub.refused) {
+            self.schedule_negotiation(now);
         }
         self.check_codecs(now);
         true
     }
 
-    /// The peer no longer receives a track.
+    /// Removes a subscription and schedules the release of its section.
     pub fn unsubscribe(&mut self, now: Instant, track: &TrackSid) {
-        self.wanted.retain(|wanted| wanted.track != *track);
+        self.subscriptions.retain(|sub| sub.track != *track);
         let mut is_sent = false;
         for section in &mut self.sections {
             if matches!(&section.slot, Slot::Bound(assignment) if assignment.track == *track) {
@@ -399,12 +409,11 @@ impl Negotiation {
             }
         }
         if is_sent {
-            self.gather(now);
+            self.schedule_negotiation(now);
         }
     }
 
-    /// What is wanted now, if anything. To be called until `None` whenever the peer's deadline has
-    /// come and after every other call.
+    /// Returns the next due action. Poll until `None` at the deadline and after every other call.
     pub fn poll_due(&mut self, now: Instant) -> Option<Due> {
         self.release_unclaimed(now);
         if let Some((_, track)) = self.unsupported.pop_front() {
@@ -432,7 +441,7 @@ impl Negotiation {
             self.requested = None;
             self.negotiate_at = Some(now);
         }
-        if self.is_held || self.negotiate_at.is_none_or(|at| at > now) {
+        if self.awaiting_resume || self.negotiate_at.is_none_or(|at| at > now) {
             return None;
         }
         match self.role {
@@ -440,7 +449,7 @@ impl Negotiation {
                 self.negotiate_at = None;
                 None
             }
-            // The wish stays until the answer to the offer in flight is here.
+            // Changes stay pending until the outstanding offer is answered.
             PeerRole::Subscriber => self.outstanding.is_none().then_some(Due::Offer),
             PeerRole::Single => self.sections_needed(now),
         }
@@ -449,10 +458,10 @@ impl Negotiation {
     /// When to call [`Self::poll_due`] next.
     pub fn deadline(&self) -> Option<Instant> {
         let negotiate_at = match self.role {
-            _ if self.is_held => None,
-            // Nothing can be done before the answer is here or its time is up.
+            _ if self.awaiting_resume => None,
+            // Wait until the outstanding offer is answered or times out.
             PeerRole::Subscriber if self.outstanding.is_some() => None,
-            // Before the first offer there is nothing to ask for.
+            // Request sections only after the first offer, and one request at a time.
             PeerRole::Single if self.requested.is_some() || self.sections.is_empty() => None,
             _ => self.negotiate_at,
         };
@@ -460,7 +469,7 @@ impl Negotiation {
             negotiate_at,
             self.unsupported.front().map(|(since, _)| *since),
             self.bind_at,
-            self.claim_by,
+            self.claim_deadline,
             self.outstanding.as_ref().map(|offer| offer.until),
             self.requested.as_ref().map(|requested| requested.until),
         ]
@@ -477,8 +486,7 @@ impl Negotiation {
             .collect()
     }
 
-    /// The sections that subscribed tracks are sent on, as far as the client knows of them and the
-    /// track's codec is known.
+    /// Returns the negotiated sections of subscribed tracks whose codec is known.
     pub fn send_sections(&self) -> Vec<SendSection> {
         self.sections
             .iter()
@@ -490,21 +498,21 @@ impl Negotiation {
         let Slot::Bound(assignment) = &section.slot else {
             return None;
         };
-        if !assignment.settled {
+        if !assignment.is_negotiated {
             return None;
         }
-        let wanted = self
-            .wanted
+        let sub = self
+            .subscriptions
             .iter()
-            .find(|wanted| wanted.track == assignment.track)?;
-        let codec = codec::select(&section.codecs, wanted.format?)?;
+            .find(|sub| sub.track == assignment.track)?;
+        let codec = codec::select(&section.codecs, sub.format?)?;
         Some(SendSection {
             mid: section.mid.clone(),
             track: assignment.track.clone(),
-            kind: wanted.kind,
+            kind: sub.kind,
             pt: codec.pt,
             rtx_pt: codec.rtx_pt,
-            strips_trailer: self.quirks.no_packet_trailer && wanted.kind == Kind::Video,
+            strips_trailer: self.quirks.no_packet_trailer && sub.kind == Kind::Video,
             ssrc: assignment.ssrc,
             rtx_ssrc: assignment.rtx_ssrc,
             extensions: ExtensionIds {
@@ -517,17 +525,17 @@ impl Negotiation {
         })
     }
 
-    /// Starts collecting changes, unless that is under way.
-    fn gather(&mut self, now: Instant) {
-        let at = (now + GATHER).max(self.paced_until.unwrap_or(now));
+    /// Schedules a debounced negotiation, unless one is already scheduled.
+    fn schedule_negotiation(&mut self, now: Instant) {
+        let at = (now + DEBOUNCE).max(self.paced_until.unwrap_or(now));
         self.negotiate_at.get_or_insert(at);
     }
 
-    /// Wanted tracks without a section.
-    fn pending(&self) -> impl Iterator<Item = &Wanted> {
-        self.wanted
+    /// Returns the subscriptions that still need a section.
+    fn pending(&self) -> impl Iterator<Item = &Subscription> {
+        self.subscriptions
             .iter()
-            .filter(|wanted| !wanted.refused && !self.is_assigned(&wanted.track))
+            .filter(|sub| !sub.refused && !self.is_assigned(&sub.track))
     }
 
     fn is_assigned(&self, track: &TrackSid) -> bool {
@@ -542,24 +550,24 @@ impl Negotiation {
             .any(|section| matches!(section.slot, Slot::Draining))
     }
 
-    /// Gives wanted tracks the free sections of their kind, those that never carried a track first,
-    /// then those free for longest: clients have surely dropped what they carried.
+    /// Assigns free sections to pending subscriptions. Prefers unused sections, then those free the
+    /// longest, so that the client has removed their previous track.
     fn assign(&mut self, rng: &mut impl Rng) {
-        let pending: Vec<usize> = (0..self.wanted.len())
+        let pending: Vec<usize> = (0..self.subscriptions.len())
             .filter(|index| {
-                let wanted = &self.wanted[*index];
-                !wanted.refused && !self.is_assigned(&wanted.track)
+                let sub = &self.subscriptions[*index];
+                !sub.refused && !self.is_assigned(&sub.track)
             })
             .collect();
         for index in pending {
-            let wanted = &self.wanted[index];
+            let sub = &self.subscriptions[index];
             let free = self
                 .sections
                 .iter()
                 .enumerate()
                 .filter_map(|(position, section)| match section.slot {
                     Slot::Free { since }
-                        if section.takes(wanted) && !self.is_resting(&section.mid, since) =>
+                        if section.can_carry(sub) && !self.avoids_reuse(&section.mid, since) =>
                     {
                         Some((since, position))
                     }
@@ -567,29 +575,29 @@ impl Negotiation {
                 });
             if let Some((_, position)) = free.min() {
                 let (ssrc, rtx_ssrc) = (self.fresh_ssrc(rng), self.fresh_ssrc(rng));
-                let wanted = &self.wanted[index];
+                let sub = &self.subscriptions[index];
                 self.sections[position].slot = Slot::Bound(Assignment {
-                    track: wanted.track.clone(),
-                    stream: wanted.stream.clone(),
+                    track: sub.track.clone(),
+                    stream: sub.stream.clone(),
                     ssrc,
                     rtx_ssrc,
-                    settled: false,
+                    is_negotiated: false,
                 });
             }
         }
     }
 
-    /// There is room for another section, and this one had better not be used: its track ended a moment
-    /// ago, or the client is built on pion. That stops the receiver of an inactive section for good.
-    fn is_resting(&self, mid: &str, since: u64) -> bool {
+    /// Returns whether to add a new section instead of reusing this one. That applies during
+    /// [`REUSE_DELAY`], and always for pion, which never restarts an inactive section's receiver.
+    fn avoids_reuse(&self, mid: &str, since: u64) -> bool {
         let is_stopped =
             since > 0 && self.quirks.forgets_codecs && self.role == PeerRole::Subscriber;
         self.sections.len() < self.limits.sections_max
-            && (is_stopped || self.resting.iter().any(|(resting, _)| resting == mid))
+            && (is_stopped || self.reusable_at.iter().any(|(freed, _)| freed == mid))
     }
 
-    /// A synchronisation source that nobody on this connection uses. Two drawn in a row may be equal
-    /// with a chance of one in four thousand million, as RFC 3550 §8.1 accepts.
+    /// Returns a random SSRC that is unused on this connection. Two consecutive results collide
+    /// with probability 2^-32, which RFC 3550 §8.1 accepts.
     fn fresh_ssrc(&self, rng: &mut impl Rng) -> u32 {
         loop {
             let ssrc = rng.random_range(1..u32::MAX);
@@ -601,7 +609,7 @@ impl Negotiation {
                     .as_ref()
                     .is_some_and(|receive| receive.uses(ssrc))
             });
-            if !is_used && !self.used_elsewhere.contains(&ssrc) {
+            if !is_used && !self.reserved_ssrcs.contains(&ssrc) {
                 return ssrc;
             }
         }
@@ -617,12 +625,12 @@ impl Negotiation {
 }
 
 impl Section {
-    /// The section could carry the track to the client.
-    fn takes(&self, wanted: &Wanted) -> bool {
-        self.is_slot(wanted.kind) && self.has_codec(wanted.format)
+    /// Returns whether this section can send the subscribed track.
+    fn can_carry(&self, sub: &Subscription) -> bool {
+        self.is_slot(sub.kind) && self.has_codec(sub.format)
     }
 
-    /// The client receives this kind here, and only receives.
+    /// Returns whether the client uses this section only to receive media of this kind.
     fn is_slot(&self, kind: Kind) -> bool {
         !self.rejected
             && self.media.kind() == Some(kind)
@@ -630,7 +638,7 @@ impl Section {
             && self.receive.is_none()
     }
 
-    /// The section can carry this format; any, if it is not known yet.
+    /// Returns whether the section supports `format`. An unknown format matches any codec.
     fn has_codec(&self, format: Option<Format>) -> bool {
         match format {
             Some(format) => codec::select(&self.codecs, format).is_some(),
@@ -647,22 +655,24 @@ impl Assignment {
         }
     }
 
-    /// One per participant: the part of the stream id before the track.
+    /// Returns the CNAME, which is the participant part of the stream id.
     fn cname(&self) -> String {
         self.stream.split('|').next().unwrap_or_default().to_owned()
     }
 }
 
-/// What of a client's transport attributes the engine needs.
-fn remote(description: &crate::peer::sdp::Description) -> Result<Remote, Refusal> {
+/// Extracts the required transport parameters from a client's description.
+fn remote(description: &crate::peer::sdp::Description) -> Result<Remote, NegotiationError> {
     let transport = description.bundle_transport();
     Ok(Remote {
-        ufrag: transport.ufrag.ok_or(Refusal::Missing("ice-ufrag"))?,
-        pwd: transport.pwd.ok_or(Refusal::Missing("ice-pwd"))?,
+        ufrag: transport
+            .ufrag
+            .ok_or(NegotiationError::Missing("ice-ufrag"))?,
+        pwd: transport.pwd.ok_or(NegotiationError::Missing("ice-pwd"))?,
         fingerprint: transport
             .fingerprint
-            .ok_or(Refusal::Missing("sha-256 fingerprint"))?,
-        setup: transport.setup.ok_or(Refusal::Missing("setup"))?,
+            .ok_or(NegotiationError::Missing("sha-256 fingerprint"))?,
+        setup: transport.setup.ok_or(NegotiationError::Missing("setup"))?,
     })
 }
 

@@ -41,7 +41,7 @@ use crate::backlog::Share;
 use crate::command::Channel;
 use crate::discard::Discard;
 use crate::peer::contain::contain;
-use crate::reach::Reach;
+use crate::reach::Reachability;
 use brake::Brake;
 use channel::{Outgoing, label, labelled};
 use takeover::hold::Hold;
@@ -83,7 +83,7 @@ pub struct DataLimits {
     /// ([`Command::DataSafe`](crate::command::Command::DataSafe)); zero: not at all.
     pub hold_max: Duration,
     /// Whether others hear this node: while they do not, it waits longer. `None`: they do.
-    pub reach: Option<Reach>,
+    pub reach: Option<Reachability>,
 }
 
 impl Default for DataLimits {

@@ -1,9 +1,9 @@
-//! Session descriptions: the text that clients and the engine exchange to agree on media.
+//! Stateless parsing and writing of SDP.
 //!
-//! [`mod@parse`] turns a client's SDP into a [`Description`]; [`codec`] and [`extension`] say what of it
-//! the engine can use; [`mod@write`] produces the engine's own offers and answers. Who asks for what, and
-//! when, is decided in `peer/negotiation`. Nothing in here keeps state.
-//! Sources: RFC 8866 (SDP), RFC 8829 (JSEP), RFC 8843 (BUNDLE), RFC 8853 (simulcast).
+//! [`mod@parse`] turns a client's SDP into a [`Description`]. [`codec`] and [`extension`] select
+//! the supported parts. [`mod@write`] produces the engine's offers and answers. The offer/answer
+//! state is in `peer/negotiation`. Sources: RFC 8866 (SDP), RFC 8829 (JSEP), RFC 8843 (BUNDLE), RFC
+//! 8853 (simulcast).
 
 pub mod codec;
 pub mod extension;
@@ -16,21 +16,19 @@ use crate::peer::dtls::Fingerprint;
 
 pub use parse::{ParseError, parse};
 
-/// Longest description accepted. A browser spends about 4.5 kB per video section.
+/// Maximum description length in bytes. A browser writes about 4.5 kB per video section.
 pub const BYTES_MAX: usize = 1 << 20;
-/// Most media sections of one description.
+/// Maximum number of media sections per description.
 pub const SECTIONS_MAX: usize = 256;
-/// Longest line accepted: the longest of browsers have 150 bytes.
+/// Maximum line length in bytes. Browsers write up to 150.
 pub const LINE_BYTES_MAX: usize = 2048;
-/// Most lines of one section, or before the first: Chromium writes about 160 for a video section.
+/// Maximum lines per media section or session part. Chromium writes about 160 per video section.
 pub const SECTION_LINES_MAX: usize = 640;
-/// Most candidates of one section. They have no use here, but clients on hosts with many networks
-/// list them all.
+/// Maximum candidates per section. The engine ignores them, but multihomed clients list many.
 pub const CANDIDATES_MAX: usize = 256;
 
-/// A client's description, read. Reading takes time in proportion to its length, several
-/// milliseconds for the longest: so it is done where the client alone waits for it, in its
-/// session's task, and not by the engine.
+/// A client's SDP text with its parse result. Parsing can take milliseconds, so it runs in the
+/// session task instead of the media thread.
 #[derive(Clone, Debug)]
 pub struct Parsed {
     text: String,
@@ -38,7 +36,7 @@ pub struct Parsed {
 }
 
 impl Parsed {
-    /// Reads a description. What is wrong with it is said when it is to be used.
+    /// Parses a description. Any error is returned when the description is accessed.
     #[must_use]
     pub fn new(text: String) -> Self {
         Self {
@@ -47,30 +45,30 @@ impl Parsed {
         }
     }
 
-    /// The description as the client wrote it.
+    /// Returns the original SDP text.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The same without a copy; what was read stays.
+    /// Moves the SDP text out and keeps the parse result.
     #[must_use]
     pub fn take_text(&mut self) -> String {
         std::mem::take(&mut self.text)
     }
 
-    /// What was read.
+    /// Returns the parsed description.
     ///
     /// # Errors
-    /// The first thing that is wrong with the text.
+    /// The first parse error in the text.
     pub fn description(&self) -> Result<&Description, ParseError> {
         self.description.as_ref().map_err(Clone::clone)
     }
 
-    /// The same, taken out.
+    /// Converts into the parsed description.
     ///
     /// # Errors
-    /// The first thing that is wrong with the text.
+    /// The first parse error in the text.
     pub fn into_description(self) -> Result<Description, ParseError> {
         self.description
     }
@@ -94,21 +92,21 @@ impl From<&str> for Parsed {
     }
 }
 
-/// What a media section carries.
+/// The media type of an `m=` line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Media {
-    /// Sound.
+    /// `m=audio`.
     Audio,
-    /// Pictures.
+    /// `m=video`.
     Video,
     /// Data channels.
     Application,
-    /// Anything else, which is always refused; the word is kept because the answer repeats it.
+    /// An unsupported media type. The answer rejects the section and echoes this name.
     Other(String),
 }
 
 impl Media {
-    /// The word in the `m=` line.
+    /// Returns the name used in the `m=` line.
     #[must_use]
     pub fn as_str(&self) -> &str {
         match self {
@@ -119,7 +117,7 @@ impl Media {
         }
     }
 
-    /// Audio or video; `None` for the rest.
+    /// Returns the track kind, or `None` unless this is audio or video.
     #[must_use]
     pub fn kind(&self) -> Option<Kind> {
         match self {
@@ -139,17 +137,17 @@ impl From<Kind> for Media {
     }
 }
 
-/// Which way media flows, as seen by whoever wrote the description.
+/// The media direction, from the point of view of the description's author.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Direction {
-    /// Both ways; what SDP means when nothing is said.
+    /// The author sends and receives. This is SDP's default.
     #[default]
     SendRecv,
-    /// The writer only sends.
+    /// The author only sends.
     SendOnly,
-    /// The writer only receives.
+    /// The author only receives.
     RecvOnly,
-    /// Nothing flows.
+    /// The author neither sends nor receives.
     Inactive,
 }
 
@@ -165,7 +163,7 @@ impl Direction {
         }
     }
 
-    /// Builds one from its two halves.
+    /// Returns the direction for the given send and receive flags.
     #[must_use]
     pub fn new(send: bool, receive: bool) -> Self {
         match (send, receive) {
@@ -176,13 +174,13 @@ impl Direction {
         }
     }
 
-    /// The writer sends.
+    /// Returns whether the description's author sends.
     #[must_use]
     pub fn sends(self) -> bool {
         matches!(self, Self::SendRecv | Self::SendOnly)
     }
 
-    /// The writer receives.
+    /// Returns whether the description's author receives.
     #[must_use]
     pub fn receives(self) -> bool {
         matches!(self, Self::SendRecv | Self::RecvOnly)
@@ -194,9 +192,9 @@ impl Direction {
 pub enum Setup {
     /// Sends the ClientHello.
     Active,
-    /// Waits for it.
+    /// Waits for the ClientHello.
     Passive,
-    /// Either; the answer decides.
+    /// Lets the answer choose the role.
     ActPass,
 }
 
@@ -212,7 +210,7 @@ impl Setup {
     }
 }
 
-/// How to reach and to authenticate the writer; at session level, per section, or partly each.
+/// ICE and DTLS attributes. Each may appear at session level or in a media section.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TransportAttributes {
     /// ICE user name fragment.
@@ -228,11 +226,11 @@ pub struct TransportAttributes {
 /// RTCP feedback agreed for one payload type (RFC 4585, RFC 5104).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Feedback {
-    /// `nack`: single packets can be asked for again.
+    /// `nack`: retransmission requests.
     pub nack: bool,
-    /// `nack pli`: a key frame can be asked for.
+    /// `nack pli`: key frame requests by picture loss indication.
     pub pli: bool,
-    /// `ccm fir`: the same, older.
+    /// `ccm fir`: key frame requests by full intra request.
     pub fir: bool,
     /// `goog-remb`: the receiver estimates the bandwidth.
     pub remb: bool,
@@ -247,22 +245,22 @@ pub struct Codec {
     pub pt: u8,
     /// Encoding name as written, e.g. `VP8`, `rtx`.
     pub name: String,
-    /// RTP clock, per second.
+    /// RTP clock rate in Hz.
     pub clock_rate: u32,
-    /// Channels; 1 if not said.
+    /// Number of audio channels; 1 by default.
     pub channels: u8,
     /// `a=fmtp` parameters, empty if there are none.
     pub fmtp: String,
-    /// Feedback offered.
+    /// The offered RTCP feedback types.
     pub feedback: Feedback,
 }
 
 /// An RTP header extension of a section (RFC 8285).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Extmap {
-    /// Number in the packets.
+    /// The extension id used in packets.
     pub id: u8,
-    /// What it is.
+    /// The URI that identifies the extension.
     pub uri: String,
 }
 
@@ -278,7 +276,7 @@ pub struct Msid {
 /// A media section.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Section {
-    /// What it carries.
+    /// The media type.
     pub media: Media,
     /// Port of the `m=` line; 0 means refused or stopped (unless bundle-only).
     pub port: u16,
@@ -286,11 +284,11 @@ pub struct Section {
     pub bundle_only: bool,
     /// Transport protocol of the `m=` line.
     pub protocol: String,
-    /// Formats of the `m=` line, in the writer's order of preference.
+    /// Formats of the `m=` line, in order of preference.
     pub formats: Vec<String>,
     /// `a=mid`.
     pub mid: String,
-    /// Direction.
+    /// The direction attribute.
     pub direction: Direction,
     /// `a=msid`, the first if there are several.
     pub msid: Option<Msid>,
@@ -298,9 +296,9 @@ pub struct Section {
     pub codecs: Vec<Codec>,
     /// Header extensions.
     pub extensions: Vec<Extmap>,
-    /// Streams ids that the writer sends, in the order of `a=simulcast`.
+    /// The rids that the description's author sends, in `a=simulcast` order.
     pub rids: Vec<String>,
-    /// Synchronisation sources, in order, without those that only repair another.
+    /// The declared media SSRCs in order, each with its RTX SSRC.
     pub ssrcs: Vec<SsrcPair>,
     /// `a=rtcp-mux`.
     pub rtcp_mux: bool,
@@ -312,17 +310,17 @@ pub struct Section {
     pub max_message_size: Option<u64>,
 }
 
-/// A source and the one that repairs it.
+/// A media SSRC and its RTX SSRC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SsrcPair {
-    /// Media.
+    /// The media SSRC.
     pub ssrc: u32,
-    /// Retransmissions (`a=ssrc-group:FID`).
+    /// The RTX SSRC, from `a=ssrc-group:FID`.
     pub repair: Option<u32>,
 }
 
 impl Section {
-    /// The writer refuses or has stopped this section.
+    /// Returns whether the section is rejected or stopped.
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         self.port == 0 && !self.bundle_only
@@ -332,9 +330,9 @@ impl Section {
 /// A parsed session description.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Description {
-    /// Mids of the BUNDLE group; the first one's transport serves all.
+    /// Mids of the BUNDLE group. All sections use the transport of the first.
     pub bundle: Vec<String>,
-    /// The writer is ICE-lite.
+    /// Whether `a=ice-lite` is present.
     pub ice_lite: bool,
     /// `a=extmap-allow-mixed` at session level: one- and two-byte header extensions may come in one
     /// stream (RFC 8285 §6).
@@ -346,16 +344,15 @@ pub struct Description {
 }
 
 impl Description {
-    /// The media section with this mid (RFC 8843 §7), wherever it stands. It is looked for at `place`
-    /// first.
+    /// Returns the media section with this mid (RFC 8843 §7). Checks the index `hint` first.
     #[must_use]
-    pub fn section(&self, mid: &str, place: usize) -> Option<&Section> {
+    pub fn section(&self, mid: &str, hint: usize) -> Option<&Section> {
         let is_named = |section: &&Section| section.mid == mid;
-        let there = self.sections.get(place).filter(is_named);
-        there.or_else(|| self.sections.iter().find(is_named))
+        let hinted = self.sections.get(hint).filter(is_named);
+        hinted.or_else(|| self.sections.iter().find(is_named))
     }
 
-    /// What serves the whole bundle: the tagged section's attributes, else the session's.
+    /// Returns the transport attributes of the BUNDLE-tagged section, with session-level fallbacks.
     #[must_use]
     pub fn bundle_transport(&self) -> TransportAttributes {
         let tagged = self

@@ -17,7 +17,6 @@ use rand::RngCore;
 use crate::backlog::Share;
 use crate::command::Channel;
 use crate::discard::Discard;
-use crate::fetch::fetch;
 use crate::path::Path;
 use crate::peer::dtls::{Certificate, Dtls, DtlsEvent, Fingerprint};
 use crate::peer::ice::{Credentials, IceAgent, IceChange, IceState, IceTimeouts};
@@ -27,6 +26,7 @@ use crate::peer::sctp::{
 };
 use crate::peer::sdp::Setup;
 use crate::peer::srtp::{SrtpReceiver, SrtpSender};
+use crate::prefetch::prefetch;
 use crate::takeover::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
 use crate::takeover::snapshot::{JUMP, PathSnapshot, SentStream};
 
@@ -593,9 +593,9 @@ impl Transport {
     }
 
     /// What a packet reads here will be needed soon.
-    pub(crate) fn fetch(&self) {
-        self.ice.fetch();
-        fetch(&self.sender);
+    pub(crate) fn prefetch(&self) {
+        self.ice.prefetch();
+        prefetch(&self.sender);
     }
 
     /// What protects outgoing media; `None` until connected, or if the client does not do SRTP.

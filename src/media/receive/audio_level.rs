@@ -1,21 +1,22 @@
-//! How loud a track is, for active-speaker updates: from the level in each packet (RFC 6464) to a
-//! smoothed value in steps of 1/8, with LiveKit's parameters.
+//! Smooths per-packet audio levels (RFC 6464) for active-speaker updates, with LiveKit's
+//! parameters.
 //!
-//! Owned by an audio track; fed with each new packet; read by the router a few times a second.
+//! Each audio track owns a meter and feeds it every new packet. The router reads it a few times a
+//! second.
 
 use std::time::{Duration, Instant};
 
-/// Loudest background noise that does not count as speech, −dBov.
+/// Quietest level that counts as speech, in −dBov.
 const THRESHOLD: u8 = 35;
-/// Sound is judged per window of this playing time.
+/// Audio duration of one measurement window.
 const WINDOW: Duration = Duration::from_millis(400);
-/// Share of a window that must be speech for it to count, in percent.
+/// Minimum percentage of speech in an active window.
 const ACTIVE_PERCENT: u32 = 40;
-/// Weight of a new window: 2 / (windows + 1) with two windows.
+/// Moving-average weight of a new window: 2 / (N + 1) with N = 2.
 const SMOOTHING: f32 = 2.0 / 3.0;
-/// Below this the smoothed level is silence.
+/// Smoothed level below which a track is silent.
 const SILENCE: f32 = 0.01;
-/// Without packets for so long a track is silent (discontinuous transmission sends one per 400 ms).
+/// Time without packets after which a track is silent. Opus DTX sends a packet every 400 ms.
 const STALE: Duration = Duration::from_millis(1_000);
 
 /// Loudness of one track.
@@ -41,7 +42,7 @@ impl Default for AudioLevel {
 }
 
 impl AudioLevel {
-    /// A packet of `duration` with this RFC 6464 byte was received.
+    /// Records a packet's RFC 6464 level byte and audio duration.
     pub fn observe(&mut self, now: Instant, byte: u8, duration: Duration) {
         let level = byte & 0x7f;
         self.last = Some(now);
@@ -55,7 +56,7 @@ impl AudioLevel {
         }
         let is_active = self.active >= self.observed * ACTIVE_PERCENT / 100;
         let target = if is_active {
-            // Short speech in a window counts as softer speech.
+            // Scale the level by the fraction of the window that is speech.
             let share = self.active.as_secs_f32() / self.observed.as_secs_f32();
             let decibels = f32::from(self.loudest) - 20.0 * share.log10();
             10_f32.powf(-decibels / 20.0)
@@ -81,7 +82,7 @@ impl AudioLevel {
         }
     }
 
-    /// The track fell silent (muted, ended).
+    /// Resets the level to silence when the track is muted or ends.
     pub fn silence(&mut self) {
         *self = Self::default();
     }
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn speech_is_loud_and_noise_is_silent() {
+    fn level_rises_with_speech_and_ignores_noise() {
         let mut now = crate::test_epoch();
         let mut meter = AudioLevel::default();
         play(&mut meter, &mut now, [60; 60]);
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_click_is_not_speech() {
+    fn burst_below_active_percent_is_silent() {
         let mut now = crate::test_epoch();
         let mut meter = AudioLevel::default();
         let window = [[0; 7].as_slice(), &[80; 13]].concat();
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn no_packets_mean_silence() {
+    fn level_drops_to_zero_without_packets() {
         let mut now = crate::test_epoch();
         let mut meter = AudioLevel::default();
         play(&mut meter, &mut now, [5; 40]);
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_voice_bit_is_no_loudness() {
+    fn voice_activity_bit_does_not_affect_level() {
         let mut now = crate::test_epoch();
         let mut meter = AudioLevel::default();
         play(&mut meter, &mut now, [0x80 | 70; 40]);

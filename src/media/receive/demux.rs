@@ -1,9 +1,9 @@
-//! Which layer of which section a peer's RTP stream is.
+//! Maps a publisher's SSRCs to media sections and simulcast layers.
 //!
-//! One table per publishing peer, asked by the router for every packet. Streams are known by
-//! declared SSRC (`a=ssrc`) or learned from the mid and rid extensions (RFC 8843 §9.2, RFC 8852).
-//! Clients stop sending those extensions after the first RTCP feedback, so what was learned stays
-//! through every renegotiation that keeps the section's track.
+//! The router keeps one table per publisher and consults it for every packet. SSRCs are declared
+//! (`a=ssrc`) or learned from the mid and rid extensions (RFC 8843 §9.2, RFC 8852). Clients omit
+//! those extensions after the first RTCP feedback, so learned SSRCs survive any renegotiation that
+//! keeps the section's track.
 
 use flotilla_model::id::TrackSid;
 
@@ -11,37 +11,37 @@ use crate::codec::Codec;
 use crate::discard::Discard;
 use crate::forward::parameters::{ExtensionIds, ReceiveSection};
 use crate::index::IdMap;
-use crate::rtp::extension::Identity;
+use crate::rtp::extension::ReceiveExtensions;
 
-/// Most streams of one peer: far above what a client publishes, a bound for one that lies.
+/// Maximum number of SSRCs per peer. Far above normal use, it bounds a malicious client.
 pub const STREAMS_MAX: usize = 256;
 
-/// What a stream carries.
+/// The media section and layer that an SSRC belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Binding {
     /// Index into [`Demux::sections`].
     pub section: usize,
     /// The router's index of the layer.
     pub layer: usize,
-    /// Carries retransmissions of that layer.
+    /// Whether the SSRC is the layer's RTX stream.
     pub is_repair: bool,
 }
 
-/// One section with what the router knows of its track.
+/// A negotiated media section, linked to the router's track.
 #[derive(Clone, Debug)]
 pub struct Section {
-    /// As negotiated.
+    /// The negotiated parameters.
     pub negotiated: ReceiveSection,
     /// The router's key of the track.
     pub track: usize,
     /// The track's layers, lowest first: rid (empty without simulcast) and index.
     pub layers: Vec<(String, usize)>,
-    /// What the negotiated codecs are, in the same order.
+    /// The payload format of each entry of `negotiated.codecs`.
     pub codecs: Vec<Codec>,
 }
 
 impl Section {
-    /// A section of a track.
+    /// Links a negotiated section to a track and its layers.
     #[must_use]
     pub fn new(negotiated: ReceiveSection, track: usize, layers: Vec<(String, usize)>) -> Self {
         let codecs = negotiated
@@ -57,8 +57,8 @@ impl Section {
         }
     }
 
-    /// The codec with this payload type, or whose retransmissions have it; its clock rate, and
-    /// whether its retransmissions are told apart.
+    /// Resolves a media or RTX payload type. Returns the codec, its clock rate and whether RTX was
+    /// negotiated.
     #[must_use]
     pub fn codec(&self, payload_type: u8, is_repair: bool) -> Option<(Codec, u32, bool)> {
         let index = self.negotiated.codecs.iter().position(|codec| {
@@ -96,20 +96,20 @@ impl Section {
     }
 }
 
-/// What a packet of a stream not yet known says about itself.
+/// The identifying fields of a packet whose SSRC has no binding yet.
 #[derive(Clone, Copy, Debug)]
-pub struct Unknown<'a> {
-    /// Its SSRC.
+pub struct UnboundPacket<'a> {
+    /// The packet's SSRC.
     pub ssrc: u32,
-    /// Its payload type.
+    /// The RTP payload type.
     pub payload_type: u8,
-    /// Its extensions.
-    pub identity: &'a Identity<'a>,
+    /// The mid and rid header extensions.
+    pub identity: &'a ReceiveExtensions<'a>,
     /// First two bytes of the payload: the original sequence number if it is a retransmission.
     pub original_sequence: Option<u16>,
 }
 
-/// A peer's streams.
+/// The SSRC table of one publisher.
 #[derive(Default)]
 pub struct Demux {
     sections: Vec<Section>,
@@ -118,11 +118,11 @@ pub struct Demux {
 }
 
 impl Demux {
-    /// Replaces the sections. Learned streams of sections that still carry the same track in the
-    /// same place are kept.
+    /// Replaces the sections. Keeps the learned SSRCs of sections whose mid and track are
+    /// unchanged.
     pub fn set_sections(&mut self, sections: Vec<Section>) {
         let before = std::mem::replace(&mut self.sections, sections);
-        let place = |old: usize| {
+        let new_index = |old: usize| {
             let old = &before.get(old)?.negotiated;
             self.sections.iter().position(|section| {
                 section.negotiated.mid == old.mid && section.negotiated.track == old.track
@@ -130,7 +130,7 @@ impl Demux {
         };
         let mut streams: IdMap<u32, Binding> = IdMap::default();
         for (ssrc, binding) in &self.streams {
-            if let Some(section) = place(binding.section)
+            if let Some(section) = new_index(binding.section)
                 && self.sections[section].has_layer(binding.layer)
             {
                 streams.insert(
@@ -160,7 +160,7 @@ impl Demux {
             }
         }
         self.streams = streams;
-        self.assume_learned();
+        self.restore_learned();
         self.extensions = self
             .sections
             .iter()
@@ -169,8 +169,8 @@ impl Demux {
             });
     }
 
-    /// Takes streams that another node identified. What packets have shown here counts more.
-    fn assume_learned(&mut self) {
+    /// Adds the SSRCs that the previous home learned. Existing bindings take precedence.
+    fn restore_learned(&mut self) {
         for (index, section) in self.sections.iter().enumerate() {
             for (rid, ssrc, repair) in &section.negotiated.learned {
                 let Some(layer) = section.layer_of_rid(rid.as_bytes()) else {
@@ -193,7 +193,7 @@ impl Demux {
         }
     }
 
-    /// Media streams that are known: SSRC and place.
+    /// Returns each bound SSRC with its binding, except RTX streams.
     pub fn media_streams(&self) -> impl Iterator<Item = (u32, Binding)> + '_ {
         self.streams
             .iter()
@@ -201,7 +201,7 @@ impl Demux {
             .map(|(ssrc, binding)| (*ssrc, *binding))
     }
 
-    /// The track was made anew or is known better: its sections follow.
+    /// Updates the sections of a track after its router key or its layers changed.
     pub fn rebind(
         &mut self,
         sid: &TrackSid,
@@ -216,7 +216,7 @@ impl Demux {
         }
     }
 
-    /// The sections.
+    /// Returns the publisher's media sections.
     #[must_use]
     pub fn sections(&self) -> &[Section] {
         &self.sections
@@ -228,20 +228,20 @@ impl Demux {
         &self.extensions
     }
 
-    /// A known stream.
+    /// Returns the binding of an SSRC.
     #[must_use]
     pub fn get(&self, ssrc: u32) -> Option<Binding> {
         self.streams.get(&ssrc).copied()
     }
 
-    /// Finds the place of a stream not yet known and remembers it. `lacks` tells whether a layer of
-    /// a section misses a sequence number: the last resort for retransmissions without a name.
+    /// Binds a new SSRC to a layer. An RTX packet without a rid is bound to the layer for which
+    /// `lacks` reports its original sequence number as missing.
     ///
     /// # Errors
-    /// `UnknownStream`, `UnknownPayloadType` or `LimitReached`.
+    /// `UnknownStream`, `UnknownPayloadType`, `Truncated` or `LimitReached`.
     pub fn learn(
         &mut self,
-        packet: Unknown<'_>,
+        packet: UnboundPacket<'_>,
         lacks: impl Fn(&Section, usize, u16) -> bool,
     ) -> Result<Binding, Discard> {
         if self.streams.len() >= STREAMS_MAX {
@@ -277,13 +277,13 @@ impl Demux {
             layer,
             is_repair,
         };
-        // A layer that comes back under a new SSRC replaces the old one.
+        // A layer's new SSRC replaces its old SSRC.
         self.streams.retain(|_, known| *known != binding);
         self.streams.insert(packet.ssrc, binding);
         Ok(binding)
     }
 
-    fn section_of(&self, packet: &Unknown<'_>) -> Result<usize, Discard> {
+    fn section_of(&self, packet: &UnboundPacket<'_>) -> Result<usize, Discard> {
         if let Some(mid) = packet.identity.mid {
             return self
                 .sections
@@ -291,11 +291,11 @@ impl Demux {
                 .position(|section| section.negotiated.mid.as_bytes() == mid)
                 .ok_or(Discard::UnknownStream);
         }
-        // Without mid only the payload type is left; it must leave no choice.
-        let mut fitting = self.sections.iter().enumerate().filter(|(_, section)| {
+        // Without a mid, the payload type must match exactly one section.
+        let mut matching = self.sections.iter().enumerate().filter(|(_, section)| {
             section.has_media(packet.payload_type) || section.has_repair(packet.payload_type)
         });
-        match (fitting.next(), fitting.next()) {
+        match (matching.next(), matching.next()) {
             (Some((index, _)), None) => Ok(index),
             (Some(_), Some(_)) => Err(Discard::UnknownStream),
             (None, _) => Err(Discard::UnknownPayloadType),
@@ -342,8 +342,12 @@ mod tests {
         Section::new(negotiated, 0, layers)
     }
 
-    fn named<'a>(mid: &'a [u8], rid: Option<&'a [u8]>, repaired: Option<&'a [u8]>) -> Identity<'a> {
-        Identity {
+    fn named<'a>(
+        mid: &'a [u8],
+        rid: Option<&'a [u8]>,
+        repaired: Option<&'a [u8]>,
+    ) -> ReceiveExtensions<'a> {
+        ReceiveExtensions {
             mid: Some(mid),
             rid,
             repaired_rid: repaired,
@@ -355,11 +359,11 @@ mod tests {
         demux: &mut Demux,
         ssrc: u32,
         payload_type: u8,
-        identity: &Identity<'_>,
+        identity: &ReceiveExtensions<'_>,
     ) -> Result<(usize, usize, bool), Discard> {
         demux
             .learn(
-                Unknown {
+                UnboundPacket {
                     ssrc,
                     payload_type,
                     identity,
@@ -397,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retransmission_without_rid_goes_to_the_layer_that_lacks_it() {
+    fn rtx_without_rid_binds_to_the_layer_missing_the_packet() {
         let mut demux = Demux::default();
         demux.set_sections(vec![section("1", "TR_a", &["q", "h", "f"], &[])]);
         assert_eq!(
@@ -419,9 +423,9 @@ mod tests {
     }
 
     #[test]
-    fn the_payload_type_decides_only_where_it_is_unambiguous() {
+    fn payload_type_selects_section_only_if_unambiguous() {
         let mut demux = Demux::default();
-        let none = Identity::default();
+        let none = ReceiveExtensions::default();
         demux.set_sections(vec![section("1", "TR_a", &[], &[])]);
         assert_eq!(learn(&mut demux, 30, 96, &none), Ok((0, 0, false)));
         assert_eq!(learn(&mut demux, 31, 97, &none), Ok((0, 0, true)));
@@ -440,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn declared_streams_and_replaced_ones() {
+    fn learned_ssrc_replaces_declared_ssrc() {
         let mut demux = Demux::default();
         demux.set_sections(vec![section("1", "TR_a", &[], &[(40, Some(41))])]);
         assert!(demux.get(40).is_some_and(|binding| !binding.is_repair));
@@ -453,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_that_another_node_learned_need_no_name() {
+    fn restored_ssrcs_are_bound_without_mid_or_rid() {
         let mut demux = Demux::default();
         let mut restored = section("1", "TR_a", &["q", "h", "f"], &[]);
         restored.negotiated.learned = vec![
@@ -468,7 +472,7 @@ mod tests {
         assert_eq!(of(&demux, 52), Some((0, false)));
         assert_eq!(of(&demux, 53), None);
         assert_eq!(demux.media_streams().count(), 2);
-        // What packets show replaces it, also when the sections are set again.
+        // An SSRC learned from packets replaces the restored one, even after renegotiation.
         let one = b"1".as_slice();
         let learned = learn(&mut demux, 60, 96, &named(one, Some(b"f"), None));
         assert_eq!(learned, Ok((0, 2, false)));

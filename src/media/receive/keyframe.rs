@@ -1,35 +1,35 @@
-//! When to ask a layer's source for a key frame.
+//! Throttles and retries the key frame requests of one layer.
 //!
-//! Many subscribers want key frames of one layer; the source gets one request per interval, and
-//! another until a key frame arrives. Owned by the layer's stream, driven by the router's timer.
+//! Requests from all subscribers are coalesced into one per interval, which is retried until a key
+//! frame arrives. The layer's stream owns this state, and the router's timer drives it.
 
 use std::time::{Duration, Instant};
 
 use flotilla_model::track::Quality;
 
 /// Time after which an unanswered request is repeated.
-const RETRY: Duration = Duration::from_millis(350);
-/// Least time between a request that was answered and one in haste. Senders on libwebrtc ignore requests within 300 ms
-/// of the one before; such a request would only be followed by the next retry.
-const HASTE: Duration = Duration::from_millis(320);
+const RETRY_INTERVAL: Duration = Duration::from_millis(350);
+/// Minimum interval before an urgent request. libwebrtc ignores a request within 300 ms of the
+/// previous one.
+const URGENT_INTERVAL: Duration = Duration::from_millis(320);
 
 /// Requests for key frames of one layer.
 #[derive(Debug)]
 pub struct KeyFrameRequests {
-    is_wanted: bool,
-    asked: Option<Instant>,
-    /// A key frame has come since the last request.
+    is_pending: bool,
+    requested_at: Option<Instant>,
+    /// Whether a key frame has arrived since the last request.
     is_answered: bool,
-    /// Least time between a request that was answered and the next. Each key frame costs the
-    /// publisher several times a normal frame, more so in upper layers.
+    /// Minimum interval after an answered request. A key frame is several times larger than a delta
+    /// frame, so higher layers wait longer.
     interval: Duration,
-    /// The next request must not wait for the whole interval.
-    is_hasty: bool,
+    /// Whether the next request uses [`URGENT_INTERVAL`].
+    is_urgent: bool,
     sent: u64,
 }
 
 impl KeyFrameRequests {
-    /// For a layer of this quality.
+    /// Creates the state for a layer. Its quality determines the request interval.
     #[must_use]
     pub fn new(quality: Quality) -> Self {
         let interval = match quality {
@@ -37,46 +37,45 @@ impl KeyFrameRequests {
             _ => Duration::from_secs(1),
         };
         Self {
-            is_wanted: false,
-            asked: None,
+            is_pending: false,
+            requested_at: None,
             is_answered: true,
             interval,
-            is_hasty: false,
+            is_urgent: false,
             sent: 0,
         }
     }
 
-    /// Somebody cannot go on (or start) without one.
-    pub fn want(&mut self) {
-        self.is_wanted = true;
+    /// Records that a subscriber needs a key frame to start or resume.
+    pub fn request(&mut self) {
+        self.is_pending = true;
     }
 
-    /// Somebody who was cut off in the middle of a picture is back: the next request is not to wait
-    /// until one is due again.
-    pub fn hasten(&mut self) {
-        self.is_hasty = true;
+    /// Shortens the interval before the next request, for a subscriber whose video was interrupted.
+    pub fn mark_urgent(&mut self) {
+        self.is_urgent = true;
     }
 
-    /// Whether the next request must not wait.
+    /// Returns whether the next request uses the shortened interval.
     #[must_use]
-    pub fn is_hasty(&self) -> bool {
-        self.is_hasty
+    pub fn is_urgent(&self) -> bool {
+        self.is_urgent
     }
 
-    /// Somebody waits for one.
+    /// Returns whether a subscriber is waiting for a key frame.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
-        self.is_wanted
+    pub fn is_pending(&self) -> bool {
+        self.is_pending
     }
 
-    /// Nobody waits any more.
+    /// Cancels the pending request.
     pub fn cancel(&mut self) {
-        self.is_wanted = false;
+        self.is_pending = false;
     }
 
-    /// A key frame began.
+    /// Records the arrival of a key frame's first packet.
     pub fn arrived(&mut self) {
-        self.is_wanted = false;
+        self.is_pending = false;
         self.is_answered = true;
     }
 
@@ -86,27 +85,30 @@ impl KeyFrameRequests {
         self.sent
     }
 
-    /// When the next request is to be sent; `None`: nobody waits.
+    /// Returns when the next request is due, or `None` if no key frame is needed.
     #[must_use]
     pub fn deadline(&self, now: Instant) -> Option<Instant> {
-        if !self.is_wanted {
+        if !self.is_pending {
             return None;
         }
-        let pause = match (self.is_answered, self.is_hasty) {
-            (true, true) => HASTE,
+        let pause = match (self.is_answered, self.is_urgent) {
+            (true, true) => URGENT_INTERVAL,
             (true, false) => self.interval,
-            (false, _) => RETRY,
+            (false, _) => RETRY_INTERVAL,
         };
-        Some(self.asked.map_or(now, |asked| asked + pause))
+        Some(
+            self.requested_at
+                .map_or(now, |requested_at| requested_at + pause),
+        )
     }
 
-    /// Whether a request is to be sent now; notes that it was.
+    /// Returns whether a request is due, and if so records it as sent.
     pub fn take_due(&mut self, now: Instant) -> bool {
         let is_due = self.deadline(now).is_some_and(|at| at <= now);
         if is_due {
-            self.asked = Some(now);
+            self.requested_at = Some(now);
             self.is_answered = false;
-            self.is_hasty = false;
+            self.is_urgent = false;
             self.sent += 1;
         }
         is_due
@@ -118,49 +120,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_until_answered_and_throttled_after() {
+    fn request_is_retried_until_answered_then_throttled() {
         let start = crate::test_epoch();
         let ms = Duration::from_millis;
         let mut requests = KeyFrameRequests::new(Quality::High);
         assert!(!requests.take_due(start));
-        requests.want();
+        requests.request();
         assert!(requests.take_due(start));
         assert!(!requests.take_due(start + ms(349)));
         assert!(requests.take_due(start + ms(350)));
         requests.arrived();
         assert_eq!(requests.deadline(start + ms(600)), None);
-        requests.want();
+        requests.request();
         assert!(!requests.take_due(start + ms(1_349)));
         assert!(requests.take_due(start + ms(1_350)));
         assert_eq!(requests.sent(), 3);
     }
 
     #[test]
-    fn haste_shortens_the_pause_once() {
+    fn urgent_request_shortens_the_interval_once() {
         let start = crate::test_epoch();
         let ms = Duration::from_millis;
         let mut requests = KeyFrameRequests::new(Quality::High);
-        requests.want();
+        requests.request();
         assert!(requests.take_due(start));
         requests.arrived();
-        requests.hasten();
-        requests.want();
+        requests.mark_urgent();
+        requests.request();
         assert!(!requests.take_due(start + ms(319)));
         assert!(requests.take_due(start + ms(320)));
         requests.arrived();
-        requests.want();
+        requests.request();
         assert!(!requests.take_due(start + ms(1_319)));
         assert!(requests.take_due(start + ms(1_320)));
     }
 
     #[test]
-    fn the_lowest_layer_may_be_asked_more_often() {
+    fn lowest_layer_has_a_shorter_request_interval() {
         let start = crate::test_epoch();
         let mut requests = KeyFrameRequests::new(Quality::Low);
-        requests.want();
+        requests.request();
         assert!(requests.take_due(start));
         requests.arrived();
-        requests.want();
+        requests.request();
         assert!(requests.take_due(start + Duration::from_millis(500)));
     }
 }

@@ -1,30 +1,29 @@
-//! Which packets of a layer are missing and when to ask for them (again).
+//! Tracks the missing packets of a layer and schedules NACKs.
 //!
-//! Fed by [`crate::receive::stream`] with gaps and arrivals, retransmissions included, so that a
-//! repaired packet is never asked for again. The router turns what is due into RTCP NACKs to a
-//! publisher or repair requests to another node.
+//! [`crate::receive::stream`] reports gaps and arrivals, including retransmissions. The router
+//! sends due sequence numbers as RTCP NACKs to a publisher, or as repair requests to another node.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Most packets missed at once. More than this is an outage: key frames help, repair does not.
+/// Maximum number of tracked missing packets. A larger gap is an outage and needs a key frame.
 pub const MISSING_MAX: usize = 512;
-/// Most times one packet is asked for: at 5 % loss both ways the chance that all fail is 10^-10.
+/// Maximum NACKs per packet. At 5 % loss in each direction, all fail with probability 10^-10.
 const TRIES_MAX: u8 = 10;
-/// Least time between two requests for one packet; less repeats requests that are being answered.
+/// Minimum interval between NACKs for one packet, so that a retransmission has time to arrive.
 const RETRY_MIN: Duration = Duration::from_millis(25);
-/// Most reordering that is waited for: beyond this an early request costs less than waiting.
+/// Upper bounds of the reordering tolerance. Beyond them, a spurious NACK is cheaper than waiting.
 const REORDER_TIME_MAX: Duration = Duration::from_millis(40);
 const REORDER_PACKETS_MAX: u64 = 96;
-/// Oldest packet that is still asked for: a subscriber's jitter buffer has given up by then.
+/// Maximum age of a packet to NACK. A subscriber's jitter buffer would discard an older one.
 const AGE_MAX: Duration = Duration::from_secs(2);
 
-/// How far packets may overtake each other before a gap counts as loss: whichever comes first.
+/// Reordering tolerance. A gap counts as loss when either threshold is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reordering {
-    /// Time.
+    /// Time since the gap was detected.
     pub time: Duration,
-    /// Newer packets.
+    /// Distance in sequence numbers from the newest packet.
     pub packets: u64,
 }
 
@@ -32,54 +31,53 @@ pub struct Reordering {
 struct Missing {
     sequence: u64,
     since: Instant,
-    /// When it was asked for first and last.
-    asked: Option<(Instant, Instant)>,
+    /// Times of the first and the latest NACK.
+    requested: Option<(Instant, Instant)>,
     tries: u8,
 }
 
-/// Whether a packet was sent again.
+/// Whether a packet is a retransmission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Origin {
-    /// The sender marks repairs (RTX, relays) and this is none.
+    /// A first transmission from a sender that marks retransmissions (RTX, relays).
     Original,
-    /// It was sent again.
+    /// A retransmission.
     Repair,
-    /// The sender's repairs look like originals.
+    /// The sender does not mark retransmissions.
     Unknown,
 }
 
-/// What is known about a missing packet that arrived after all.
+/// The result of receiving a packet that was missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Repaired {
-    /// Time since it was first asked for: a sample of the round trip. Too long where the first
-    /// request or answer was lost; the other way, counting from the last request, an estimate that
-    /// is too short would never see an answer to a single request again.
+    /// RTT sample, measured from the first NACK. It is too high if that NACK or its response was
+    /// lost. Measuring from the latest NACK could lock in an underestimate.
     pub round_trip: Option<Duration>,
-    /// It was asked for.
-    pub was_asked: bool,
+    /// Whether the packet arrived in response to a NACK.
+    pub was_requested: bool,
 }
 
 /// Missing packets of one layer, in ascending order.
 #[derive(Debug)]
 pub struct NackGenerator {
     missing: VecDeque<Missing>,
-    /// What is expected at least.
+    /// The minimum reordering tolerance.
     reordering: Reordering,
-    /// What was seen of late: more on paths that reorder, shrinking with every true loss.
+    /// The current tolerance. It grows with observed reordering and shrinks with real losses.
     tolerance: Reordering,
-    /// Highest number received.
+    /// Highest sequence number received.
     highest: u64,
-    /// Lowest number that was not asked for yet.
-    unasked: Option<u64>,
+    /// Lowest missing sequence number that has not been NACKed yet.
+    first_unrequested: Option<u64>,
     next: Option<Instant>,
-    /// True losses so far.
+    /// Number of repaired gaps that were caused by loss rather than reordering.
     losses: u32,
-    given_up: u64,
-    asked: u64,
+    unrecovered: u64,
+    requested: u64,
 }
 
 impl NackGenerator {
-    /// A generator for streams whose packets overtake each other that much.
+    /// Creates a generator with the given minimum reordering tolerance.
     #[must_use]
     pub fn new(reordering: Reordering) -> Self {
         Self {
@@ -87,90 +85,89 @@ impl NackGenerator {
             reordering,
             tolerance: reordering,
             highest: 0,
-            unasked: None,
+            first_unrequested: None,
             next: None,
             losses: 0,
-            given_up: 0,
-            asked: 0,
+            unrecovered: 0,
+            requested: 0,
         }
     }
 
-    /// Takes the memory it will ever need. Called when a stream starts.
+    /// Preallocates the list of missing packets. Called when a stream starts.
     pub fn reserve(&mut self) {
         self.missing.reserve(MISSING_MAX);
     }
 
-    /// Packets never received.
+    /// Returns the number of missing packets that were never recovered.
     #[must_use]
-    pub fn given_up(&self) -> u64 {
-        self.given_up
+    pub fn unrecovered(&self) -> u64 {
+        self.unrecovered
     }
 
-    /// Sequence numbers asked for, repetitions included.
+    /// Returns how many sequence numbers were NACKed, including retries.
     #[must_use]
-    pub fn asked(&self) -> u64 {
-        self.asked
+    pub fn requested(&self) -> u64 {
+        self.requested
     }
 
-    /// Nothing is missing.
+    /// Returns whether no packet is missing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.missing.is_empty()
     }
 
-    /// When [`Self::due`] may have something; `None`: nothing is missing.
+    /// Returns when to call [`Self::due`] next, or `None` if no packet is missing.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         self.next
     }
 
-    /// The numbers from `first` up to but without `end` were skipped.
+    /// Records the sequence numbers `first..end` as missing.
     pub fn lost(&mut self, now: Instant, first: u64, end: u64) {
         let count = end.saturating_sub(first);
         if count > MISSING_MAX as u64 {
-            self.given_up += count + self.missing.len() as u64;
+            self.unrecovered += count + self.missing.len() as u64;
             self.clear();
             return;
         }
         for sequence in first..end {
             if self.missing.len() == MISSING_MAX {
                 self.missing.pop_front();
-                self.given_up += 1;
+                self.unrecovered += 1;
             }
             self.missing.push_back(Missing {
                 sequence,
                 since: now,
-                asked: None,
+                requested: None,
                 tries: 0,
             });
         }
         if first < end {
-            self.unasked.get_or_insert(first);
+            self.first_unrequested.get_or_insert(first);
             self.schedule(now + self.tolerance.time);
         }
     }
 
-    /// The stream turned out to begin earlier: the numbers from `first` up to but without `end`, all
-    /// below everything received before, are missing as well.
+    /// Records `first..end` as missing when the range precedes every packet received so far.
     pub fn lost_below(&mut self, now: Instant, first: u64, end: u64) {
         let room = (MISSING_MAX - self.missing.len()) as u64;
         for sequence in (first..end).rev().take(room.min(end - first) as usize) {
             self.missing.push_front(Missing {
                 sequence,
                 since: now,
-                asked: None,
+                requested: None,
                 tries: 0,
             });
-            self.unasked = Some(sequence);
+            self.first_unrequested = Some(sequence);
         }
         self.schedule(now + self.tolerance.time);
     }
 
-    /// A packet above all others arrived: the gaps far enough behind it are losses.
+    /// Records a new highest sequence number. Schedules a NACK if a gap now exceeds the tolerance.
     pub fn advanced(&mut self, now: Instant, highest: u64) {
         self.highest = highest;
-        if let Some(unasked) = self.unasked
-            && highest >= unasked + self.tolerance.packets
+        if let Some(first_unrequested) = self.first_unrequested
+            && highest >= first_unrequested + self.tolerance.packets
         {
             self.schedule(now);
         }
@@ -180,7 +177,7 @@ impl NackGenerator {
         self.next = Some(self.next.map_or(at, |next| next.min(at)));
     }
 
-    /// A packet below the highest number arrived.
+    /// Records a packet that arrived out of order or by retransmission.
     pub fn arrived(&mut self, now: Instant, sequence: u64, origin: Origin) -> Repaired {
         let found = self
             .missing
@@ -188,48 +185,48 @@ impl NackGenerator {
         let Ok(index) = found else {
             return Repaired {
                 round_trip: None,
-                was_asked: false,
+                was_requested: false,
             };
         };
         let Some(missing) = self.missing.remove(index) else {
-            unreachable!("found there");
+            unreachable!("the binary search returned this index");
         };
         let waited = missing
-            .asked
+            .requested
             .map(|(first, _)| now.saturating_duration_since(first));
-        let was_overtaken = match origin {
+        let was_reordered = match origin {
             Origin::Original => true,
             Origin::Repair => false,
             Origin::Unknown => waited.is_none(),
         };
-        self.learn(now, &missing, was_overtaken);
+        self.adapt_tolerance(now, &missing, was_reordered);
         if self.missing.is_empty() {
             self.next = None;
         }
-        if self.unasked == Some(sequence) {
-            self.unasked = self
+        if self.first_unrequested == Some(sequence) {
+            self.first_unrequested = self
                 .missing
                 .range(index..)
-                .find(|missing| missing.asked.is_none())
+                .find(|missing| missing.requested.is_none())
                 .map(|missing| missing.sequence);
         }
         Repaired {
-            round_trip: waited.filter(|_| !was_overtaken && missing.tries <= 3),
-            was_asked: waited.is_some() && !was_overtaken,
+            round_trip: waited.filter(|_| !was_reordered && missing.tries <= 3),
+            was_requested: waited.is_some() && !was_reordered,
         }
     }
 
-    /// Fits the tolerance to how far packets really overtake each other: quickly up, slowly down.
-    fn learn(&mut self, now: Instant, missing: &Missing, was_overtaken: bool) {
+    /// Adapts the tolerance to observed reordering. It grows quickly and shrinks slowly.
+    fn adapt_tolerance(&mut self, now: Instant, missing: &Missing, was_reordered: bool) {
         let tolerance = &mut self.tolerance;
-        if was_overtaken {
+        if was_reordered {
             let late = now.saturating_duration_since(missing.since);
             let behind = self.highest.saturating_sub(missing.sequence);
             tolerance.time = tolerance.time.max(late + late / 4).min(REORDER_TIME_MAX);
             tolerance.packets = tolerance.packets.max(behind + 2).min(REORDER_PACKETS_MAX);
         } else {
-            // Sixteen times as slow as it grew: a request too early costs a packet, waiting costs
-            // milliseconds.
+            // Shrink only on every 16th loss. A spurious NACK costs a packet, while waiting costs
+            // only milliseconds.
             self.losses = self.losses.wrapping_add(1);
             if self.losses.is_multiple_of(16) {
                 let base = self.reordering;
@@ -239,47 +236,47 @@ impl NackGenerator {
         }
     }
 
-    /// A packet came twice and its sender's repairs look like originals: it was asked for although
-    /// it was only overtaken.
-    pub fn answered_twice(&mut self) {
+    /// Raises the tolerance after a duplicate from a sender without RTX. The duplicate suggests
+    /// that a reordered packet was NACKed.
+    pub fn handle_duplicate(&mut self) {
         let tolerance = &mut self.tolerance;
         tolerance.time = (tolerance.time + Duration::from_millis(1)).min(REORDER_TIME_MAX);
         tolerance.packets = (tolerance.packets + 2).min(REORDER_PACKETS_MAX);
     }
 
-    /// Forgets everything that is missing.
+    /// Clears the list of missing packets.
     pub fn clear(&mut self) {
         self.missing.clear();
         self.next = None;
-        self.unasked = None;
+        self.first_unrequested = None;
     }
 
-    /// Collects what is to be asked for now, ascending, and notes that it was. `highest` is the
-    /// highest number received. Returns how many were put into `out`; if that is all of it, call
-    /// again.
+    /// Writes the sequence numbers due for a NACK to `out` in ascending order, and marks them as
+    /// requested. Returns their count; call again if `out` is full. `highest` is the highest
+    /// sequence number received.
     pub fn due(&mut self, now: Instant, rtt: Duration, highest: u64, out: &mut [u64]) -> usize {
-        self.unasked = None;
+        self.first_unrequested = None;
         self.highest = highest;
         let mut count = 0;
         let mut index = 0;
         let mut next: Option<Instant> = None;
         while let Some(missing) = self.missing.get_mut(index) {
-            let is_over = missing.tries >= TRIES_MAX || now > missing.since + AGE_MAX;
+            let is_expired = missing.tries >= TRIES_MAX || now > missing.since + AGE_MAX;
             let at = missing.due_at(now, rtt, self.tolerance, highest);
-            if is_over && at <= now {
+            if is_expired && at <= now {
                 self.missing.remove(index);
-                self.given_up += 1;
+                self.unrecovered += 1;
                 continue;
             }
             if at <= now && count < out.len() {
                 out[count] = missing.sequence;
                 count += 1;
-                missing.asked = Some((missing.asked.map_or(now, |(first, _)| first), now));
+                missing.requested = Some((missing.requested.map_or(now, |(first, _)| first), now));
                 missing.tries += 1;
-                self.asked += 1;
+                self.requested += 1;
             }
-            if missing.asked.is_none() {
-                self.unasked.get_or_insert(missing.sequence);
+            if missing.requested.is_none() {
+                self.first_unrequested.get_or_insert(missing.sequence);
             }
             let at = missing.due_at(now, rtt, self.tolerance, highest);
             next = Some(next.map_or(at, |next| next.min(at)));
@@ -291,14 +288,14 @@ impl NackGenerator {
 }
 
 impl Missing {
-    fn due_at(&self, now: Instant, rtt: Duration, order: Reordering, highest: u64) -> Instant {
-        match self.asked {
-            None if highest >= self.sequence + order.packets => now,
-            None => self.since + order.time,
-            Some((_, asked)) => {
-                let once = (rtt + rtt / 4 + Duration::from_millis(5)).max(RETRY_MIN);
-                // After three failures the path is worse than thought.
-                asked + once * if self.tries > 3 { 2 } else { 1 }
+    fn due_at(&self, now: Instant, rtt: Duration, tolerance: Reordering, highest: u64) -> Instant {
+        match self.requested {
+            None if highest >= self.sequence + tolerance.packets => now,
+            None => self.since + tolerance.time,
+            Some((_, requested)) => {
+                let interval = (rtt + rtt / 4 + Duration::from_millis(5)).max(RETRY_MIN);
+                // Back off after more than three NACKs.
+                requested + interval * if self.tries > 3 { 2 } else { 1 }
             }
         }
     }
@@ -321,20 +318,20 @@ mod tests {
     }
 
     #[test]
-    fn reordering_is_waited_for() {
+    fn no_nack_within_reordering_tolerance() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 5, 6);
         assert_eq!(nack.deadline(), Some(now + REORDER.time));
         assert!(due(&mut nack, now, 6).is_empty());
         let repaired = nack.arrived(now, 5, Origin::Unknown);
-        assert!(!repaired.was_asked);
+        assert!(!repaired.was_requested);
         assert!(nack.is_empty());
         assert_eq!(nack.deadline(), None);
     }
 
     #[test]
-    fn three_newer_packets_mean_loss() {
+    fn three_newer_packets_trigger_a_nack() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 5, 7);
@@ -343,25 +340,25 @@ mod tests {
     }
 
     #[test]
-    fn retries_are_spaced_by_the_round_trip_and_end() {
+    fn retries_are_spaced_by_rtt_and_limited() {
         let mut now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 5, 6);
-        let mut asked = vec![];
+        let mut requested = vec![];
         for _ in 0..4_000 {
             if !due(&mut nack, now, 100).is_empty() {
-                asked.push(now);
+                requested.push(now);
             }
             now += Duration::from_millis(1);
         }
-        assert_eq!(asked.len(), usize::from(TRIES_MAX));
-        assert_eq!(asked[1] - asked[0], Duration::from_millis(55));
-        assert_eq!(nack.given_up(), 1);
+        assert_eq!(requested.len(), usize::from(TRIES_MAX));
+        assert_eq!(requested[1] - requested[0], Duration::from_millis(55));
+        assert_eq!(nack.unrecovered(), 1);
         assert!(nack.is_empty());
     }
 
     #[test]
-    fn a_repair_after_one_request_measures_the_round_trip() {
+    fn retransmission_yields_an_rtt_sample() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 5, 6);
@@ -372,12 +369,12 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_not_repaired() {
+    fn gap_above_missing_max_is_not_nacked() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 0, MISSING_MAX as u64 + 1);
         assert!(nack.is_empty());
-        assert_eq!(nack.given_up(), MISSING_MAX as u64 + 1);
+        assert_eq!(nack.unrecovered(), MISSING_MAX as u64 + 1);
         for burst in 0..3 {
             nack.lost(now, 10_000 + burst * 300, 10_200 + burst * 300);
         }
@@ -386,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn tolerance_follows_the_path() {
+    fn tolerance_adapts_to_observed_reordering() {
         let mut now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         // Packets come 20 ms late, behind ten others, without being lost.
@@ -394,13 +391,13 @@ mod tests {
             let lost = base * 20 + 5;
             nack.lost(now, lost, lost + 1);
             nack.advanced(now, lost + 10);
-            let asked = due(&mut nack, now, lost + 10);
-            assert_eq!(asked.is_empty(), base > 0, "{base}");
+            let requested = due(&mut nack, now, lost + 10);
+            assert_eq!(requested.is_empty(), base > 0, "{base}");
             let repaired = nack.arrived(now + RTT / 2, lost, Origin::Original);
-            assert!(!repaired.was_asked);
+            assert!(!repaired.was_requested);
             now += RTT;
         }
-        // True losses bring the early request back.
+        // Real losses shrink the tolerance back to its minimum.
         for base in 20..220_u64 {
             let lost = base * 20 + 5;
             nack.lost(now, lost, lost + 1);
@@ -416,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_begins_earlier_lacks_what_lies_between() {
+    fn gap_before_the_first_packet_is_nacked() {
         let now = crate::test_epoch();
         let mut nack = NackGenerator::new(REORDER);
         nack.lost(now, 20, 21);

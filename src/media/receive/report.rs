@@ -1,5 +1,5 @@
-//! What a received stream's reports are made of: reception statistics for our receiver reports
-//! (RFC 3550 §6.4, A.3, A.8) and the sender's clock from its sender reports.
+//! Reception statistics for RTCP receiver reports (RFC 3550 §6.4, A.3, A.8), and the RTP-to-NTP
+//! clock mapping from sender reports.
 
 use std::time::{Duration, Instant};
 
@@ -11,9 +11,9 @@ use crate::rtp::sequence::distance_32;
 pub struct SenderClock {
     /// Wall time, 32.32 fixed point seconds.
     pub ntp: u64,
-    /// The same moment in the RTP clock.
+    /// The RTP timestamp that corresponds to `ntp`.
     pub rtp: u32,
-    /// When the report arrived here, or would have without the hop that carried it.
+    /// Arrival time of the sender report, corrected for relay delay.
     pub at: Instant,
 }
 
@@ -34,7 +34,7 @@ impl SenderClock {
             .wrapping_add(((offset * i128::from(clock_rate)) >> 32) as u32)
     }
 
-    /// Both clocks' values at `now`.
+    /// Returns the NTP and RTP timestamps extrapolated to `now`.
     #[must_use]
     pub fn at(&self, now: Instant, clock_rate: u32) -> (u64, u32) {
         let passed = now.saturating_duration_since(self.at);
@@ -73,7 +73,7 @@ pub struct Reception {
 }
 
 impl Reception {
-    /// Starts anew with a stream's first packet.
+    /// Creates empty statistics that start at the stream's first sequence number.
     #[must_use]
     pub fn starting_at(sequence: u64) -> Self {
         Self {
@@ -83,8 +83,8 @@ impl Reception {
         }
     }
 
-    /// A packet was received, not by retransmission if `transit` is to count: arrival in RTP clock
-    /// units less its timestamp.
+    /// Counts a packet. `transit` is its arrival time minus its timestamp in RTP ticks. Pass `None`
+    /// for a retransmission, which must not affect jitter.
     pub fn received(&mut self, sequence: u64, transit: Option<u32>) {
         self.first = self.first.min(sequence);
         self.highest = self.highest.max(sequence);
@@ -104,7 +104,7 @@ impl Reception {
         }
     }
 
-    /// A sender report arrived.
+    /// Records a sender report, for the LSR and DLSR fields.
     pub fn sender_reported(&mut self, now: Instant, ntp: u64) {
         self.last_report = (ntp >> 16) as u32;
         self.last_report_at = Some(now);
@@ -116,7 +116,8 @@ impl Reception {
         self.jitter >> 4
     }
 
-    /// Fraction lost since the last block, 1/256, without starting a new interval.
+    /// Returns the fraction lost since the last report block, in 1/256. Does not start a new
+    /// interval.
     #[must_use]
     pub fn fraction_lost(&self) -> u8 {
         let expected = self.expected() - self.expected_prior;
@@ -135,7 +136,7 @@ impl Reception {
         }
     }
 
-    /// A report block about the interval since the last one; starts the next interval.
+    /// Returns the report block for the current interval and starts the next interval.
     pub fn take_block(&mut self, now: Instant, ssrc: u32) -> ReportBlock {
         let fraction_lost = self.fraction_lost();
         let lost = self.expected() as i64 - self.received as i64;
@@ -161,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_senders_clock_converts_both_ways() {
+    fn sender_clock_converts_between_rtp_and_ntp() {
         let clock = SenderClock {
             ntp: 5 << 32,
             rtp: u32::MAX - 10,
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_delay_since_the_last_sender_report_is_told() {
+    fn report_block_has_delay_since_last_sender_report() {
         let now = crate::test_epoch();
         let mut reception = Reception::starting_at(1);
         reception.sender_reported(now, 0x1122_3344_5566_7788);

@@ -1,23 +1,22 @@
-//! The packets of one layer, each stored once for all its receivers.
+//! A ring buffer that stores each packet of a layer once for all receivers.
 //!
-//! Filled by [`crate::receive::stream`], read when a packet is forwarded, asked for again by a
-//! subscriber or another node, and when a subscriber starts at a key frame that is already here.
-//! Payloads are plain; headers are written anew for every receiver.
+//! [`crate::receive::stream`] fills it. Forwarding, retransmission and starts at a buffered key
+//! frame read it. Payloads are unencrypted, and headers are built per receiver.
 
 use std::time::Instant;
 
 use crate::codec::{Codec, vp8};
-use crate::rtp::extension::Carried;
+use crate::rtp::extension::ForwardedExtensions;
 
-/// Longest payload stored. Larger packets do not occur: clients keep to an MTU of 1,200.
+/// Maximum stored payload length in bytes. Clients use an MTU of 1,200, which is well below it.
 pub const PAYLOAD_LEN_MAX: usize = 1_408;
 
-/// What is known of a stored packet.
+/// Metadata of a packet in the ring.
 #[derive(Clone, Copy, Debug)]
-pub struct Stored {
-    /// Its extended sequence number; `u64::MAX`: the slot is empty.
+pub struct StoredPacket {
+    /// Extended sequence number, or `u64::MAX` in an empty slot.
     pub sequence: u64,
-    /// When it arrived at the first node.
+    /// Arrival time at the publisher's node.
     pub arrived: Instant,
     /// RTP timestamp.
     pub timestamp: u32,
@@ -29,33 +28,33 @@ pub struct Stored {
     pub is_key_frame: bool,
     /// See [`crate::codec::Inspection::is_frame_start`].
     pub is_frame_start: bool,
-    /// How its payload is read.
+    /// The payload format.
     pub codec: Codec,
-    /// Extension values that go with it.
-    pub carried: Carried,
+    /// Header extension values to forward.
+    pub carried: ForwardedExtensions,
     /// VP8's descriptor, all zero for other codecs.
     pub vp8: vp8::Descriptor,
-    /// In RED it carries the packet before it. Decided when it arrived, so that it looks the same
-    /// whenever it is sent.
-    pub carries_earlier: bool,
+    /// Whether RED includes the previous packet. Fixed on arrival, so that retransmissions are
+    /// identical to the original.
+    pub carries_redundant: bool,
 }
 
-impl Stored {
-    /// Carries no media.
+impl StoredPacket {
+    /// Returns whether the packet contains only padding.
     #[must_use]
     pub fn is_padding(&self) -> bool {
         self.len == 0
     }
 }
 
-/// Fixed-size slots by sequence number. A newer packet overwrites the one a whole ring before it.
+/// Fixed-size packet slots, indexed by sequence number modulo the capacity.
 pub struct Ring {
-    slots: Vec<Stored>,
+    slots: Vec<StoredPacket>,
     payloads: Box<[u8]>,
 }
 
 impl Ring {
-    /// An empty ring that takes no memory; it refuses packets until it has grown.
+    /// Creates a ring without allocating. It rejects packets until [`Self::grow`] is called.
     #[must_use]
     pub fn empty() -> Self {
         Self {
@@ -70,13 +69,13 @@ impl Ring {
         self.slots.len()
     }
 
-    /// Grows to `capacity` slots (rounded up to a power of two), keeping what is stored.
+    /// Grows to `capacity` slots, rounded up to a power of two. Keeps the stored packets.
     pub fn grow(&mut self, capacity: usize, now: Instant) {
         let capacity = capacity.next_power_of_two();
         if capacity <= self.slots.len() {
             return;
         }
-        let vacant = Stored {
+        let vacant = StoredPacket {
             sequence: u64::MAX,
             arrived: now,
             timestamp: 0,
@@ -85,9 +84,9 @@ impl Ring {
             is_key_frame: false,
             is_frame_start: false,
             codec: Codec::Other,
-            carried: Carried::default(),
+            carried: ForwardedExtensions::default(),
             vp8: vp8::Descriptor::default(),
-            carries_earlier: false,
+            carries_redundant: false,
         };
         let bigger = Self {
             slots: vec![vacant; capacity],
@@ -101,7 +100,7 @@ impl Ring {
         }
     }
 
-    /// Forgets every packet, keeps the memory.
+    /// Removes all packets and keeps the allocation.
     pub fn clear(&mut self) {
         for slot in &mut self.slots {
             slot.sequence = u64::MAX;
@@ -112,9 +111,9 @@ impl Ring {
         sequence as usize & (self.slots.len() - 1)
     }
 
-    /// Stores a packet; `stored.len` is set from the payload, which must not be longer than
-    /// [`PAYLOAD_LEN_MAX`]. Returns whether there was room.
-    pub fn insert(&mut self, mut stored: Stored, payload: &[u8]) -> bool {
+    /// Stores a packet and sets `stored.len` from the payload. Returns false if the ring has no
+    /// slots or the payload exceeds [`PAYLOAD_LEN_MAX`].
+    pub fn insert(&mut self, mut stored: StoredPacket, payload: &[u8]) -> bool {
         if self.slots.is_empty() || payload.len() > PAYLOAD_LEN_MAX {
             return false;
         }
@@ -126,9 +125,9 @@ impl Ring {
         true
     }
 
-    /// What is known of a packet, if it is still here.
+    /// Returns a packet's metadata, if it is still buffered.
     #[must_use]
-    pub fn find(&self, sequence: u64) -> Option<&Stored> {
+    pub fn find(&self, sequence: u64) -> Option<&StoredPacket> {
         if self.slots.is_empty() || sequence == u64::MAX {
             return None;
         }
@@ -136,19 +135,19 @@ impl Ring {
         (stored.sequence == sequence).then_some(stored)
     }
 
-    /// A packet and its payload, if it is still here.
+    /// Returns a packet's metadata and payload, if it is still buffered.
     #[must_use]
-    pub fn get(&self, sequence: u64) -> Option<(&Stored, &[u8])> {
+    pub fn get(&self, sequence: u64) -> Option<(&StoredPacket, &[u8])> {
         let stored = self.find(sequence)?;
         let start = self.index(sequence) * PAYLOAD_LEN_MAX;
         let payload = &self.payloads[start..start + usize::from(stored.len)];
         Some((stored, payload))
     }
 
-    /// First packet of the frame that `sequence` belongs to, provided everything from there on is
-    /// here. `None` if the frame's start is missing.
+    /// Returns the first sequence number of the frame that contains `sequence`. Returns `None` if a
+    /// packet between the two is missing.
     ///
-    /// `first_of_stream` is the lowest number the stream ever had: nothing can lie before it.
+    /// `first_of_stream` is the stream's lowest sequence number, which counts as a frame start.
     #[must_use]
     pub fn frame_start(&self, sequence: u64, first_of_stream: u64) -> Option<u64> {
         let mut at = sequence;
@@ -171,8 +170,8 @@ impl Ring {
 mod tests {
     use super::*;
 
-    fn stored(now: Instant, sequence: u64, timestamp: u32) -> Stored {
-        Stored {
+    fn stored(now: Instant, sequence: u64, timestamp: u32) -> StoredPacket {
+        StoredPacket {
             sequence,
             arrived: now,
             timestamp,
@@ -181,14 +180,14 @@ mod tests {
             is_key_frame: false,
             is_frame_start: false,
             codec: Codec::Opus,
-            carried: Carried::default(),
+            carried: ForwardedExtensions::default(),
             vp8: vp8::Descriptor::default(),
-            carries_earlier: false,
+            carries_redundant: false,
         }
     }
 
     #[test]
-    fn newer_packets_replace_those_a_ring_before() {
+    fn full_ring_overwrites_the_oldest_packets() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
         assert!(!ring.insert(stored(now, 1, 0), b"x"));
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn growing_keeps_what_is_there() {
+    fn grow_keeps_stored_packets() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
         ring.grow(4, now);
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_start_of_a_frame_needs_every_packet_before() {
+    fn frame_start_requires_contiguous_packets() {
         let now = crate::test_epoch();
         let mut ring = Ring::empty();
         ring.grow(16, now);

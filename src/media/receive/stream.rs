@@ -1,8 +1,7 @@
-//! One layer of a track as it arrives, from a publisher or another node.
+//! The receive state of one track layer, from a publisher or another node.
 //!
-//! Fed by the router with parsed packets, retransmissions already unwrapped. Numbers them, drops
-//! duplicates, stores them in the ring, notes gaps. Owns everything about the layer that does not
-//! depend on who receives it.
+//! The router passes in parsed packets, with RTX already unwrapped. The stream extends sequence
+//! numbers, drops duplicates, stores packets and detects gaps. It holds no per-subscriber state.
 
 use std::time::{Duration, Instant};
 
@@ -14,65 +13,65 @@ use crate::discard::Discard;
 use crate::receive::keyframe::KeyFrameRequests;
 use crate::receive::nack::{NackGenerator, Origin, Reordering};
 use crate::receive::report::{Reception, SenderClock, to_ticks};
-use crate::receive::ring::{PAYLOAD_LEN_MAX, Ring, Stored};
-use crate::rtp::extension::Carried;
+use crate::receive::ring::{PAYLOAD_LEN_MAX, Ring, StoredPacket};
+use crate::rtp::extension::ForwardedExtensions;
 use crate::rtp::sequence::{extend_16, first_extended};
 
-/// Slots a video layer starts with: more than the largest key frame of a camera.
+/// Initial ring capacity for video. Holds the largest key frame of a camera.
 const VIDEO_SLOTS: usize = 256;
-/// Slots of an audio stream: over two seconds of 20 ms packets.
+/// Initial ring capacity for audio: over two seconds of 20 ms packets.
 const AUDIO_SLOTS: usize = 128;
-/// Most slots of a layer: three seconds at 3 Mb/s, 1.4 MB.
+/// Maximum ring capacity: three seconds at 3 Mb/s, or 1.4 MB.
 const SLOTS_MAX: usize = 1_024;
-/// Time that a ring is to cover.
+/// Duration of media that the ring should hold.
 const RING_SPAN: Duration = Duration::from_millis(1_500);
-/// A jump ahead by more than this is a new stream under an old name.
+/// Largest forward jump in sequence numbers. A larger jump restarts the stream.
 const JUMP_MAX: u64 = 4_096;
-/// So many packets in a row from long ago are a new stream as well.
+/// Number of consecutive too-old packets after which the stream restarts.
 const STALE_MAX: u32 = 32;
 /// Time over which the bitrate is measured.
-const METER: Duration = Duration::from_millis(500);
+const BITRATE_WINDOW: Duration = Duration::from_millis(500);
 
-/// How a packet is numbered.
+/// The sequence number of an incoming packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Numbering {
-    /// By its RTP sequence number.
+    /// The 16-bit RTP sequence number from a publisher.
     Wire(u16),
-    /// By the number the first node gave it.
+    /// The extended sequence number assigned by the publisher's node.
     Extended(u64),
 }
 
-/// A packet for a layer.
+/// Metadata of an incoming packet.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
-    /// Its number.
+    /// The sequence number.
     pub numbering: Numbering,
     /// RTP timestamp.
     pub timestamp: u32,
     /// RTP marker.
     pub marker: bool,
-    /// How its payload is read.
+    /// The payload format.
     pub codec: Codec,
-    /// Clock of its timestamps, Hz.
+    /// RTP clock rate in Hz.
     pub clock_rate: u32,
-    /// Extension values to pass on.
-    pub carried: Carried,
-    /// Whether it was sent again.
+    /// Header extension values to forward.
+    pub carried: ForwardedExtensions,
+    /// Whether the packet is a retransmission.
     pub origin: Origin,
-    /// When it arrived at the first node.
+    /// Arrival time at the publisher's node.
     pub arrived: Instant,
 }
 
-/// A packet that was accepted.
+/// The result of storing a new packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Accepted {
-    /// Its extended number; the ring has it.
+    /// The extended sequence number, which is the packet's key in the ring.
     pub sequence: u64,
-    /// It was lost at first.
+    /// Whether the packet is a retransmission.
     pub is_repair: bool,
-    /// Round trip to the source, if this packet measured it.
+    /// An RTT sample, if the packet answered a NACK.
     pub round_trip: Option<Duration>,
-    /// Where a key frame begins that this packet completes so far, if it does.
+    /// First sequence number of this packet's key frame, if the frame has no gap up to this packet.
     pub key_frame_start: Option<u64>,
 }
 
@@ -81,50 +80,50 @@ pub struct Accepted {
 pub struct Counters {
     /// Distinct packets.
     pub packets: u64,
-    /// Their payload bytes.
+    /// Payload bytes of distinct packets.
     pub bytes: u64,
-    /// Received by retransmission.
+    /// Packets received by retransmission.
     pub repaired: u64,
-    /// Received twice.
+    /// Duplicate packets.
     pub duplicates: u64,
-    /// Key frames begun.
+    /// Key frames whose first packet was received.
     pub key_frames: u64,
 }
 
-/// One layer.
+/// The receive state of one layer.
 pub struct Stream {
-    /// SSRC it arrives under; 0 from another node.
+    /// The publisher's SSRC, or 0 for a relayed layer.
     pub ssrc: u32,
-    /// SSRC of its retransmissions; 0: unknown.
+    /// The RTX SSRC, or 0 if unknown.
     pub repair_ssrc: u32,
-    /// Codec of its packets.
+    /// Codec of the latest packet.
     pub codec: Codec,
-    /// Clock of its timestamps, Hz.
+    /// RTP clock rate in Hz.
     pub clock_rate: u32,
-    /// Counts up when the numbers start anew: what was derived from older ones is void.
+    /// Incremented on each restart, which invalidates state derived from earlier sequence numbers.
     pub generation: u32,
-    /// Its packets.
+    /// The buffered packets.
     pub ring: Ring,
-    /// What is missing.
+    /// Missing packets and their NACK schedule.
     pub nack: NackGenerator,
     /// Requests for key frames.
     pub key_frames: KeyFrameRequests,
     /// Statistics for reports to the source.
     pub reception: Reception,
-    /// The source's clock, once it has told.
+    /// The clock mapping from the latest sender report.
     pub clock: Option<SenderClock>,
-    /// Picture size, once a key frame has shown it.
+    /// Picture size from the latest key frame that declared one.
     pub size: Option<Size>,
-    /// Counters.
+    /// Packet and byte counters.
     pub counters: Counters,
-    /// Newest packet's arrival here.
+    /// Local arrival time of the latest packet.
     pub last_arrival: Option<Instant>,
-    /// Bits per second.
+    /// Smoothed payload bitrate.
     pub bitrate: Bitrate,
     first: u64,
     highest: Option<u64>,
     stale: u32,
-    /// The next gap is no loss: the source was told to pause in between.
+    /// Whether the next gap comes from a requested pause and must not be NACKed.
     pub expects_gap: bool,
     started: Option<Instant>,
     metered_bytes: u64,
@@ -134,7 +133,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// A layer that has not started.
+    /// Creates a stream that has received no packet.
     #[must_use]
     pub fn new(quality: Quality, reordering: Reordering) -> Self {
         Self {
@@ -164,13 +163,13 @@ impl Stream {
         }
     }
 
-    /// Highest number received; `None` before the first packet.
+    /// Returns the highest extended sequence number, or `None` before the first packet.
     #[must_use]
     pub fn highest(&self) -> Option<u64> {
         self.highest
     }
 
-    /// Numbers start anew with the next packet: another source, or another stream of it.
+    /// Resets the sequence state after the source or its SSRC changed.
     pub fn restart(&mut self) {
         self.highest = None;
         self.clock = None;
@@ -181,7 +180,7 @@ impl Stream {
         self.generation = self.generation.wrapping_add(1);
     }
 
-    /// Whether a retransmission of this sequence number is awaited.
+    /// Returns whether `sequence` is a gap that a retransmission could fill.
     #[must_use]
     pub fn lacks(&self, sequence: u16) -> bool {
         self.highest.is_some_and(|highest| {
@@ -193,19 +192,19 @@ impl Stream {
         })
     }
 
-    /// Whether a packet whose copy came with a later one has not arrived itself.
+    /// Returns whether `sequence` has not arrived, so that its RED copy should be used.
     #[must_use]
     pub fn is_missing(&self, sequence: u16) -> bool {
         self.highest.is_some_and(|highest| {
             let number = extend_16(highest, sequence);
             number >= self.first
-                && number <= highest + red::EARLIER_MAX as u64
+                && number <= highest + red::REDUNDANT_MAX as u64
                 && number + self.ring.capacity() as u64 > highest
                 && self.ring.find(number).is_none()
         })
     }
 
-    fn can_carry_earlier(&self, sequence: u64, arrival: &Arrival, payload: &[u8]) -> bool {
+    fn can_carry_redundant(&self, sequence: u64, arrival: &Arrival, payload: &[u8]) -> bool {
         arrival.codec == Codec::Opus
             && sequence
                 .checked_sub(1)
@@ -216,10 +215,10 @@ impl Stream {
                 })
     }
 
-    /// Takes a packet in. `use_nack`: gaps are to be repaired.
+    /// Stores an incoming packet. If `use_nack` is set, schedules NACKs for any gap.
     ///
     /// # Errors
-    /// `Duplicate`, `TooOld`, `TooLarge`.
+    /// `Duplicate`, `TooOld` or `TooLarge`.
     pub fn receive(
         &mut self,
         now: Instant,
@@ -230,26 +229,26 @@ impl Stream {
         if payload.len() > PAYLOAD_LEN_MAX {
             return Err(Discard::TooLarge);
         }
-        let sequence = self.number(now, arrival)?;
-        let (is_repair, round_trip) = self.note_gap(now, sequence, arrival, use_nack)?;
-        let found = inspect(arrival.codec, payload);
-        let stored = Stored {
+        let sequence = self.extend_sequence(now, arrival)?;
+        let (is_repair, round_trip) = self.record_sequence(now, sequence, arrival, use_nack)?;
+        let inspection = inspect(arrival.codec, payload);
+        let stored = StoredPacket {
             sequence,
             arrived: arrival.arrived,
             timestamp: arrival.timestamp,
             len: 0,
             marker: arrival.marker,
-            is_key_frame: found.is_key_frame && !payload.is_empty(),
-            is_frame_start: found.is_frame_start,
+            is_key_frame: inspection.is_key_frame && !payload.is_empty(),
+            is_frame_start: inspection.is_frame_start,
             codec: arrival.codec,
             carried: arrival.carried,
-            vp8: found.vp8.unwrap_or_default(),
-            carries_earlier: self.can_carry_earlier(sequence, arrival, payload),
+            vp8: inspection.vp8.unwrap_or_default(),
+            carries_redundant: self.can_carry_redundant(sequence, arrival, payload),
         };
         self.ring.insert(stored, payload);
         self.codec = arrival.codec;
         self.clock_rate = arrival.clock_rate;
-        self.size = found.size.or(self.size);
+        self.size = inspection.size.or(self.size);
         self.counters.packets += 1;
         self.counters.bytes += payload.len() as u64;
         self.metered_bytes += payload.len() as u64;
@@ -272,8 +271,8 @@ impl Stream {
         })
     }
 
-    /// Extends the packet's number; starts the stream, or starts it anew, where it has to.
-    fn number(&mut self, now: Instant, arrival: &Arrival) -> Result<u64, Discard> {
+    /// Returns the extended sequence number. Starts or restarts the stream if necessary.
+    fn extend_sequence(&mut self, now: Instant, arrival: &Arrival) -> Result<u64, Discard> {
         let extended = |highest: u64| match arrival.numbering {
             Numbering::Wire(sequence) => extend_16(highest, sequence),
             Numbering::Extended(number) => number,
@@ -312,9 +311,9 @@ impl Stream {
         Ok(number)
     }
 
-    /// Books the packet's place in the sequence; returns whether it had been lost, and a sample of
-    /// the round trip if it gives one.
-    fn note_gap(
+    /// Updates loss tracking and reception statistics. Returns whether the packet is a
+    /// retransmission, and an RTT sample if available.
+    fn record_sequence(
         &mut self,
         now: Instant,
         sequence: u64,
@@ -328,7 +327,7 @@ impl Stream {
                 if self.ring.find(sequence).is_some() {
                     self.counters.duplicates += 1;
                     if arrival.origin == Origin::Unknown {
-                        self.nack.answered_twice();
+                        self.nack.handle_duplicate();
                     }
                     return Err(Discard::Duplicate);
                 }
@@ -339,7 +338,7 @@ impl Stream {
                     self.first = sequence;
                 }
                 let repaired = self.nack.arrived(now, sequence, arrival.origin);
-                is_repair |= repaired.was_asked;
+                is_repair |= repaired.was_requested;
                 round_trip = repaired.round_trip;
             }
             Some(highest) => {
@@ -358,7 +357,7 @@ impl Stream {
         Ok((is_repair, round_trip))
     }
 
-    /// Arrival in RTP clock units less the timestamp, up to a constant.
+    /// Returns the relative transit time in RTP ticks (RFC 3550 §A.8).
     fn transit(&mut self, now: Instant, arrival: &Arrival) -> u32 {
         let origin = *self.started.get_or_insert(now);
         self.metered_since.get_or_insert(now);
@@ -366,19 +365,18 @@ impl Stream {
             .wrapping_sub(arrival.timestamp)
     }
 
-    /// Measures the bitrate and grows the ring to what the packet rate needs. Called by the
-    /// router's timer.
-    pub fn housekeep(&mut self, now: Instant) {
+    /// Updates the bitrate and grows the ring to fit the packet rate. Called by the router's timer.
+    pub fn update_rates(&mut self, now: Instant) {
         let Some(since) = self.metered_since else {
             return;
         };
-        let passed = now.saturating_duration_since(since);
-        if passed < METER {
+        let elapsed = now.saturating_duration_since(since);
+        if elapsed < BITRATE_WINDOW {
             return;
         }
-        let per_second = |count: u64| count * 1_000_000 / passed.as_micros() as u64;
+        let per_second = |count: u64| count * 1_000_000 / elapsed.as_micros() as u64;
         let measured = per_second(self.metered_bytes * 8);
-        // A weight of one half: about a second of memory.
+        // A moving average with weight 1/2, which spans about a second.
         self.bitrate = Bitrate(if self.bitrate.0 == 0 {
             measured
         } else {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::codec::Codec;
 use crate::discard::Discard;
 use crate::relay::proxy::{Direction, ProxyHeader};
-use crate::rtp::extension::Carried;
+use crate::rtp::extension::ForwardedExtensions;
 
 const MEDIA: u8 = 1;
 const WANT: u8 = 2;
@@ -61,7 +61,7 @@ pub struct Media {
     /// Sent because it was asked for.
     pub is_repair: bool,
     /// Extension values.
-    pub carried: Carried,
+    pub carried: ForwardedExtensions,
     /// Low 32 bits of the extended sequence number.
     pub sequence: u32,
     /// RTP timestamp.
@@ -228,7 +228,7 @@ fn parse_media(mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
             sequence: reader.u32()?,
             timestamp: reader.u32()?,
             age: Duration::from_micros(u64::from(reader.u32()?)),
-            carried: Carried {
+            carried: ForwardedExtensions {
                 audio_level: reader.flagged(flags & FLAG_AUDIO_LEVEL)?.map(|[v]| v),
                 video_orientation: reader.flagged(flags & FLAG_ORIENTATION)?.map(|[v]| v),
                 playout_delay: reader.flagged(flags & FLAG_PLAYOUT_DELAY)?,
@@ -504,7 +504,7 @@ mod tests {
                 clock_rate: 90_000,
                 marker: flags & 1 != 0,
                 is_repair: flags & 2 != 0,
-                carried: Carried {
+                carried: ForwardedExtensions {
                     audio_level: (flags & 1 != 0).then_some(7),
                     video_orientation: (flags & 2 != 0).then_some(3),
                     playout_delay: (flags & 4 != 0).then_some([1, 2, 3]),

@@ -1,7 +1,6 @@
-//! Header extensions (RFC 8285), one-byte and two-byte form: reading what we understand, and the
-//! values that travel on to subscribers.
+//! Parses RTP header extensions (RFC 8285) in one-byte and two-byte form.
 //!
-//! Read once per received packet by `receive`; written from a template by `forward::rewrite`.
+//! `receive` reads them once per packet. `forward::rewrite` writes them from a template.
 
 use crate::forward::parameters::ExtensionIds;
 
@@ -52,9 +51,9 @@ impl<'a> Iterator for Elements<'a> {
     }
 }
 
-/// Values that say where a packet belongs and how it travelled; of use on its arrival only.
+/// Header extension values that are used on arrival and not forwarded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Identity<'a> {
+pub struct ReceiveExtensions<'a> {
     /// Media section.
     pub mid: Option<&'a [u8]>,
     /// Simulcast stream.
@@ -65,22 +64,26 @@ pub struct Identity<'a> {
     pub twcc: Option<u16>,
 }
 
-/// Values that travel with the packet to subscribers and other nodes.
+/// Header extension values that are forwarded to subscribers and other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Carried {
+pub struct ForwardedExtensions {
     /// RFC 6464 byte: voice-activity bit and level in −dBov.
     pub audio_level: Option<u8>,
     /// 3GPP video orientation byte.
     pub video_orientation: Option<u8>,
-    /// Playout delay: 12 bits least and 12 bits greatest, in 10 ms.
+    /// Playout delay: a 12-bit minimum and a 12-bit maximum, in units of 10 ms.
     pub playout_delay: Option<[u8; 3]>,
 }
 
-/// Reads the elements that `ids` names.
+/// Parses the extensions that have a negotiated id in `ids`.
 #[must_use]
-pub fn read<'a>(ids: &ExtensionIds, profile: u16, bytes: &'a [u8]) -> (Identity<'a>, Carried) {
-    let mut identity = Identity::default();
-    let mut carried = Carried::default();
+pub fn read<'a>(
+    ids: &ExtensionIds,
+    profile: u16,
+    bytes: &'a [u8],
+) -> (ReceiveExtensions<'a>, ForwardedExtensions) {
+    let mut identity = ReceiveExtensions::default();
+    let mut carried = ForwardedExtensions::default();
     for (id, value) in elements(profile, bytes) {
         let id = Some(id);
         if id == ids.twcc {
@@ -102,7 +105,7 @@ pub fn read<'a>(ids: &ExtensionIds, profile: u16, bytes: &'a [u8]) -> (Identity<
     (identity, carried)
 }
 
-/// Some stacks pad texts with zero bytes.
+/// Strips the trailing zero bytes with which some stacks pad strings.
 fn trimmed(value: &[u8]) -> &[u8] {
     let end = value
         .iter()
@@ -128,7 +131,7 @@ mod tests {
     };
 
     #[test]
-    fn one_byte_elements_with_padding_between() {
+    fn one_byte_elements_are_parsed_across_padding() {
         let bytes = [
             0x40, b'0', 0, 0, 0x31, 0x12, 0x34, 0xa0, b'q', 0x10, 0xb0, 0x52, 1, 2, 3,
         ];

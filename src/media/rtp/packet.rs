@@ -9,7 +9,7 @@ use crate::discard::Discard;
 /// Length of the fixed header.
 pub const HEADER_LEN: usize = 12;
 
-/// A parsed header: values and where the variable parts lie.
+/// A parsed RTP header, with the byte ranges of the extension block and the payload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Header {
     /// Marker: last packet of a frame (video), first of a talk spurt (audio).
@@ -24,16 +24,16 @@ pub struct Header {
     pub ssrc: u32,
     /// Profile and elements of the header extension.
     pub extension: Option<(u16, Range<usize>)>,
-    /// Payload without padding; empty for packets of nothing but padding.
+    /// Byte range of the payload without padding. Empty for a padding-only packet.
     pub payload: Range<usize>,
 }
 
 impl Header {
-    /// Parses a packet.
+    /// Parses the header of an RTP packet.
     ///
     /// # Errors
-    /// `Truncated` if it is shorter than it says, `Malformed` if it is not RTP version 2 or its
-    /// padding makes no sense.
+    /// `Truncated` if the packet is shorter than its header declares. `Malformed` if the version is
+    /// not 2 or the padding length is invalid.
     pub fn parse(packet: &[u8]) -> Result<Self, Discard> {
         let fixed: &[u8; HEADER_LEN] = packet.first_chunk().ok_or(Discard::Truncated)?;
         if fixed[0] >> 6 != 2 {
@@ -76,10 +76,10 @@ impl Header {
     }
 }
 
-/// The fields that change from packet to packet of a stream being sent.
+/// The fixed header fields of an outgoing RTP packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fields {
-    /// Marker.
+    /// The RTP marker bit.
     pub marker: bool,
     /// Payload type.
     pub payload_type: u8,
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_survive_writing_and_parsing() {
+    fn header_fields_round_trip() {
         let fields = Fields {
             marker: true,
             payload_type: 96,
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn padding_may_fill_the_packet_but_not_the_header() {
+    fn padding_must_not_overlap_the_header() {
         let header = Header::parse(&packet(0xa0, &[0, 0, 3])).expect("padding only");
         assert!(header.payload.is_empty());
         assert_eq!(

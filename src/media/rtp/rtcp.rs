@@ -17,17 +17,17 @@ const FORMAT_PLI: u8 = 1;
 const FORMAT_FIR: u8 = 4;
 const FORMAT_REMB: u8 = 15;
 
-/// Most report blocks, NACK pairs or SSRCs that one packet can carry.
+/// Maximum number of report blocks, NACK pairs or SSRCs written to one packet.
 pub const REPORT_BLOCKS_MAX: usize = 31;
 
 /// Reception statistics about one source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReportBlock {
-    /// The source.
+    /// SSRC of the reported stream.
     pub ssrc: u32,
-    /// Lost since the last report, in 1/256.
+    /// Fraction of packets lost since the last report, in 1/256.
     pub fraction_lost: u8,
-    /// Lost since the start, 24 bits, signed (duplicates count against it).
+    /// Cumulative packets lost, as a signed 24-bit value. Duplicates reduce it.
     pub packets_lost: i32,
     /// Highest sequence number received, with cycles.
     pub highest_sequence: u32,
@@ -35,16 +35,16 @@ pub struct ReportBlock {
     pub jitter: u32,
     /// Middle 32 bits of the NTP time of the last sender report; 0: none.
     pub last_report: u32,
-    /// Time since that arrived, in 1/65,536 s.
+    /// Delay since the last sender report arrived (DLSR), in 1/65,536 s.
     pub delay: u32,
 }
 
-/// What a sender says about its own stream.
+/// The sender information of a sender report (RFC 3550 §6.4.1).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SenderInfo {
     /// Wall time, 32.32 fixed point seconds since 1900.
     pub ntp: u64,
-    /// The same moment in the stream's clock.
+    /// The RTP timestamp that corresponds to `ntp`.
     pub rtp: u32,
     /// Packets sent.
     pub packets: u32,
@@ -52,53 +52,53 @@ pub struct SenderInfo {
     pub bytes: u32,
 }
 
-/// One packet of a compound.
+/// One packet within a compound RTCP packet.
 #[derive(Clone, Copy, Debug)]
 pub enum Packet<'a> {
     /// Sender report.
     SenderReport {
-        /// Sender.
+        /// The sender's SSRC.
         ssrc: u32,
-        /// Its stream.
+        /// Timestamps and counters of the sent stream.
         info: SenderInfo,
-        /// What it receives.
+        /// Reception statistics for the streams that the sender receives.
         blocks: Blocks<'a>,
     },
     /// Receiver report.
     ReceiverReport {
-        /// Who reports.
+        /// The reporter's SSRC.
         ssrc: u32,
-        /// What it receives.
+        /// Reception statistics, one block per received stream.
         blocks: Blocks<'a>,
     },
-    /// Names of sources; not used.
+    /// Source description (SDES). The content is ignored.
     SourceDescription,
-    /// Sources that end.
-    Bye(Words<'a>),
-    /// Packets asked for again.
+    /// BYE, with the SSRCs that have ended.
+    Bye(Ssrcs<'a>),
+    /// Generic NACK: a retransmission request (RFC 4585 §6.2.1).
     Nack {
-        /// Stream that lacks them.
+        /// SSRC of the stream with missing packets.
         media: u32,
-        /// Which.
+        /// The missing sequence numbers.
         pairs: NackPairs<'a>,
     },
-    /// Key frame asked for.
+    /// Picture loss indication: a key frame request (RFC 4585 §6.3.1).
     Pli {
-        /// Of which stream.
+        /// SSRC of the stream that needs a key frame.
         media: u32,
     },
-    /// Key frame asked for, the older way.
+    /// Full intra request: a key frame request (RFC 5104 §4.3.1).
     Fir(FirEntries<'a>),
-    /// Bandwidth the receiver estimates.
+    /// Receiver estimated maximum bitrate.
     Remb {
         /// Bits per second.
         bitrate_bps: u64,
-        /// Streams that share it.
-        ssrcs: Words<'a>,
+        /// The SSRCs that the estimate covers.
+        ssrcs: Ssrcs<'a>,
     },
     /// Transport-wide feedback: the whole packet, see [`crate::rtp::twcc`].
     Twcc(&'a [u8]),
-    /// Anything else.
+    /// An unsupported packet type.
     Other,
 }
 
@@ -107,7 +107,7 @@ pub struct Packets<'a> {
     rest: &'a [u8],
 }
 
-/// Walks a compound packet.
+/// Returns an iterator over the packets of a compound packet.
 #[must_use]
 pub fn packets(compound: &[u8]) -> Packets<'_> {
     Packets { rest: compound }
@@ -178,7 +178,7 @@ fn parse_one<'a>(
         (SOURCE_DESCRIPTION, _) => Packet::SourceDescription,
         (BYE, _) => {
             let len = usize::from(count) * 4;
-            Packet::Bye(Words(body.get(..len).ok_or(Discard::Truncated)?))
+            Packet::Bye(Ssrcs(body.get(..len).ok_or(Discard::Truncated)?))
         }
         (TRANSPORT_FEEDBACK, FORMAT_NACK) => {
             let fixed: &[u8; 8] = body.first_chunk().ok_or(Discard::Truncated)?;
@@ -216,7 +216,7 @@ fn remb(body: &[u8]) -> Result<Packet<'_>, Discard> {
         } else {
             mantissa << exponent
         },
-        ssrcs: Words(body[16..].get(..len).ok_or(Discard::Truncated)?),
+        ssrcs: Ssrcs(body[16..].get(..len).ok_or(Discard::Truncated)?),
     })
 }
 
@@ -229,7 +229,7 @@ fn word(bytes: &[u8], at: usize) -> u32 {
     u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-/// Report blocks of a report.
+/// Iterator over the report blocks of a sender or receiver report.
 #[derive(Clone, Copy, Debug)]
 pub struct Blocks<'a>(&'a [u8]);
 
@@ -253,9 +253,9 @@ impl Iterator for Blocks<'_> {
 
 /// A list of SSRCs.
 #[derive(Clone, Copy, Debug)]
-pub struct Words<'a>(&'a [u8]);
+pub struct Ssrcs<'a>(&'a [u8]);
 
-impl Iterator for Words<'_> {
+impl Iterator for Ssrcs<'_> {
     type Item = u32;
 
     fn next(&mut self) -> Option<u32> {
@@ -265,12 +265,12 @@ impl Iterator for Words<'_> {
     }
 }
 
-/// Sequence numbers of a NACK, unpacked.
+/// The packet id and bitmask pairs of a NACK.
 #[derive(Clone, Copy, Debug)]
 pub struct NackPairs<'a>(&'a [u8]);
 
 impl NackPairs<'_> {
-    /// Calls `each` for every sequence number asked for.
+    /// Calls `each` for every requested sequence number.
     pub fn for_each_sequence(self, mut each: impl FnMut(u16)) {
         for pair in self.0.chunks_exact(4) {
             let first = u16::from_be_bytes([pair[0], pair[1]]);
@@ -285,7 +285,7 @@ impl NackPairs<'_> {
     }
 }
 
-/// Streams named in a full intra request.
+/// Iterator over the SSRCs of a full intra request.
 #[derive(Clone, Copy, Debug)]
 pub struct FirEntries<'a>(&'a [u8]);
 
@@ -299,15 +299,15 @@ impl Iterator for FirEntries<'_> {
     }
 }
 
-/// Builds a compound packet in a buffer. A packet that does not fit is left out and reported by
-/// `false`.
+/// Builds a compound RTCP packet in a buffer. Methods return `false` and write nothing if their
+/// packet does not fit.
 pub struct Writer<'a> {
     buffer: &'a mut [u8],
     len: usize,
 }
 
 impl<'a> Writer<'a> {
-    /// An empty compound.
+    /// Starts an empty compound packet.
     #[must_use]
     pub fn new(buffer: &'a mut [u8]) -> Self {
         Self { buffer, len: 0 }
@@ -319,13 +319,13 @@ impl<'a> Writer<'a> {
         self.len
     }
 
-    /// Nothing was written.
+    /// Returns whether no packet has been written.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Bytes left.
+    /// Returns the number of free bytes in the buffer.
     #[must_use]
     pub fn free(&self) -> usize {
         self.buffer.len() - self.len
@@ -341,7 +341,7 @@ impl<'a> Writer<'a> {
         Some(&mut packet[4..])
     }
 
-    /// Sender report with up to 31 blocks.
+    /// Appends a sender report with up to 31 blocks.
     pub fn sender_report(&mut self, ssrc: u32, info: &SenderInfo, blocks: &[ReportBlock]) -> bool {
         let blocks = &blocks[..blocks.len().min(REPORT_BLOCKS_MAX)];
         let body_len = 24 + blocks.len() * 24;
@@ -357,7 +357,7 @@ impl<'a> Writer<'a> {
         true
     }
 
-    /// Receiver report with up to 31 blocks.
+    /// Appends a receiver report with up to 31 blocks.
     pub fn receiver_report(&mut self, ssrc: u32, blocks: &[ReportBlock]) -> bool {
         let blocks = &blocks[..blocks.len().min(REPORT_BLOCKS_MAX)];
         let body_len = 4 + blocks.len() * 24;
@@ -369,10 +369,10 @@ impl<'a> Writer<'a> {
         true
     }
 
-    /// Canonical name of a source, up to 255 bytes.
+    /// Appends an SDES packet with a CNAME of up to 255 bytes.
     pub fn source_description(&mut self, ssrc: u32, name: &str) -> bool {
         let name = &name.as_bytes()[..name.len().min(255)];
-        // SSRC, item head, name, then at least one zero byte up to the next word.
+        // SSRC, item header, name, then at least one zero byte up to a 32-bit boundary.
         let body_len = 4 + (2 + name.len() + 4) / 4 * 4;
         let Some(body) = self.reserve(1, SOURCE_DESCRIPTION, body_len) else {
             return false;
@@ -385,7 +385,7 @@ impl<'a> Writer<'a> {
         true
     }
 
-    /// The source ends.
+    /// Appends a BYE packet.
     pub fn bye(&mut self, ssrc: u32) -> bool {
         let Some(body) = self.reserve(1, BYE, 4) else {
             return false;
@@ -394,8 +394,7 @@ impl<'a> Writer<'a> {
         true
     }
 
-    /// Asks for packets again. `sequences` in ascending order (on the circle); returns how many of
-    /// them fitted in.
+    /// Appends a NACK. `sequences` must ascend, modulo 2^16. Returns how many of them fit.
     pub fn nack(&mut self, sender: u32, media: u32, sequences: &[u16]) -> usize {
         let room = self.free().saturating_sub(12) / 4;
         let mut pairs = 0;
@@ -425,7 +424,7 @@ impl<'a> Writer<'a> {
         taken
     }
 
-    /// Asks for a key frame.
+    /// Appends a picture loss indication, which requests a key frame.
     pub fn pli(&mut self, sender: u32, media: u32) -> bool {
         let Some(body) = self.reserve(FORMAT_PLI, PAYLOAD_FEEDBACK, 8) else {
             return false;
@@ -435,7 +434,7 @@ impl<'a> Writer<'a> {
         true
     }
 
-    /// Reports estimated bandwidth for up to 31 streams.
+    /// Appends a REMB bandwidth estimate for up to 31 streams.
     pub fn remb(&mut self, sender: u32, bitrate_bps: u64, ssrcs: &[u32]) -> bool {
         let ssrcs = &ssrcs[..ssrcs.len().min(REPORT_BLOCKS_MAX)];
         let body_len = 16 + ssrcs.len() * 4;
@@ -455,8 +454,8 @@ impl<'a> Writer<'a> {
         true
     }
 
-    /// Transport-wide feedback whose body `write` builds: it gets the free bytes behind the header
-    /// and returns how many it used, a multiple of 4; 0 leaves the packet out.
+    /// Appends transport-wide feedback. `write` fills the body and returns its length, a multiple
+    /// of 4. A length of 0 omits the packet.
     pub fn twcc(&mut self, write: impl FnOnce(&mut [u8]) -> usize) -> bool {
         let start = self.len;
         if self.reserve(FORMAT_TWCC, TRANSPORT_FEEDBACK, 0).is_none() {

@@ -1,22 +1,21 @@
-//! Sequence numbers that do not wrap.
+//! Extends 16-bit RTP sequence numbers to 64 bits.
 //!
-//! A received stream's 16-bit numbers become 64-bit ones, so that everything behind the receiver
-//! compares and subtracts without thinking of wrapping.
+//! Code downstream of the receiver can then compare and subtract them without handling wraparound.
 
-/// Distance from `from` to `to` on the circle of 16-bit numbers, −32,768 to 32,767.
+/// Returns the signed distance from `from` to `to`, modulo 2^16.
 #[must_use]
 pub fn distance_16(from: u16, to: u16) -> i16 {
     to.wrapping_sub(from) as i16
 }
 
-/// Distance from `from` to `to` on the circle of 32-bit numbers.
+/// Returns the signed distance from `from` to `to`, modulo 2^32.
 #[must_use]
 pub fn distance_32(from: u32, to: u32) -> i32 {
     to.wrapping_sub(from) as i32
 }
 
-/// The 64-bit number nearest to `reference` whose low 16 bits are `sequence`. Below 2^16 it never
-/// goes under zero: numbers start with one full cycle in hand.
+/// Returns the 64-bit number nearest to `reference` whose low 16 bits are `sequence`. Saturates at
+/// zero.
 #[must_use]
 pub fn extend_16(reference: u64, sequence: u16) -> u64 {
     let distance = distance_16(reference as u16, sequence);
@@ -30,8 +29,8 @@ pub fn extend_32(reference: u64, value: u32) -> u64 {
     reference.saturating_add_signed(i64::from(distance))
 }
 
-/// First 64-bit number of a stream that starts at `sequence`: one cycle up, so that packets from
-/// before its first one have numbers too.
+/// Extends a stream's first sequence number. Starts in the second cycle, so that reordered earlier
+/// packets do not underflow.
 #[must_use]
 pub fn first_extended(sequence: u16) -> u64 {
     (1 << 16) + u64::from(sequence)
@@ -43,7 +42,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn wraps_forwards_and_backwards() {
+    fn extend_handles_wraparound_in_both_directions() {
         let start = first_extended(65_534);
         assert_eq!(extend_16(start, 65_535), start + 1);
         assert_eq!(extend_16(start, 3), start + 5);
@@ -54,7 +53,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_number_within_half_a_cycle_is_found(
+        fn extend_recovers_any_number_within_half_a_cycle(
             reference in 1_u64 << 16..1 << 40, distance in -32_768_i64..32_768
         ) {
             let target = reference.saturating_add_signed(distance);

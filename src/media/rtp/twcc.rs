@@ -1,16 +1,15 @@
-//! Transport-wide congestion control: when each packet of a peer arrived, and the feedback about it
+//! Records packet arrival times and writes transport-wide congestion control (TWCC) feedback
 //! (draft-holmer-rmcat-transport-wide-cc-extensions-01 §3.1).
 //!
-//! A publisher without this feedback (or REMB) drops its upper layers within a second. One
-//! [`Arrivals`] per publishing peer; the router writes a feedback packet every 50–100 ms.
+//! A publisher without this feedback or REMB drops its upper layers within a second. The router
+//! keeps one [`Arrivals`] per publisher and sends feedback every 50–100 ms.
 
 use crate::rtp::sequence::{extend_16, first_extended};
 
-/// Packets whose arrival is remembered; at 1,000 packets/s half a second, five times the feedback
-/// interval. A power of two.
+/// Number of recorded arrival times, a power of two. Covers five feedback intervals at 1,000
+/// packets/s.
 const WINDOW: u64 = 512;
-/// Most packets described by one feedback packet: 512 two-byte deltas and their chunks fit into
-/// 1,200 bytes.
+/// Maximum packet statuses per feedback packet, so that deltas and chunks fit in 1,200 bytes.
 const STATUSES_MAX: u64 = 480;
 /// Unit of deltas, microseconds.
 const TICK_US: u64 = 250;
@@ -19,11 +18,11 @@ const REFERENCE_US: u64 = 64_000;
 
 /// Arrival times of one peer's packets, by transport-wide sequence number.
 pub struct Arrivals {
-    /// Microseconds since the router's start, by the low bits of the number; 0: not arrived.
+    /// Arrival times in microseconds, indexed by sequence number modulo `WINDOW`. 0 means missing.
     times_us: Box<[u64]>,
-    /// Next number to report.
+    /// Next sequence number to report.
     next: u64,
-    /// Highest number seen; `None`: none yet.
+    /// Highest sequence number received, if any.
     highest: Option<u64>,
     feedback_count: u8,
 }
@@ -40,7 +39,7 @@ impl Default for Arrivals {
 }
 
 impl Arrivals {
-    /// A packet arrived, `at_us` microseconds after a fixed moment.
+    /// Records a packet's arrival, `at_us` microseconds after a fixed epoch.
     pub fn record(&mut self, sequence: u16, at_us: u64) {
         let at_us = at_us.max(1);
         let Some(highest) = self.highest else {
@@ -52,7 +51,7 @@ impl Arrivals {
         };
         let number = extend_16(highest, sequence);
         if number > highest {
-            // Forget what the new numbers overwrite.
+            // Clear the slots of skipped sequence numbers.
             for skipped in (highest + 1..number).rev().take(WINDOW as usize) {
                 self.times_us[(skipped % WINDOW) as usize] = 0;
             }
@@ -61,26 +60,26 @@ impl Arrivals {
         } else if highest - number >= WINDOW {
             return;
         } else if number < self.next {
-            // Late: report again from here, as libwebrtc does.
+            // Report again starting at this late packet, as libwebrtc does.
             self.next = number;
         }
         self.times_us[(number % WINDOW) as usize] = at_us;
     }
 
-    /// There is something to report.
+    /// Returns whether any arrival is still unreported.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         self.highest.is_some_and(|highest| highest >= self.next)
     }
 
-    /// Writes the body of a feedback packet (from the sender's SSRC on) and returns its length; 0
-    /// if nothing is pending or it does not fit. Call until nothing is pending.
+    /// Writes a feedback body, starting at the sender SSRC, and returns its length. Returns 0 if
+    /// nothing is pending or `body` is too small. Repeat while [`Self::is_pending`].
     pub fn write(&mut self, sender: u32, media: u32, body: &mut [u8]) -> usize {
         let Some(highest) = self.highest else {
             return 0;
         };
         let time = |number: u64| self.times_us[(number % WINDOW) as usize];
-        // A feedback packet starts at a packet that arrived: its time is the reference.
+        // Start at a received packet, because its arrival provides the reference time.
         while self.next <= highest && time(self.next) == 0 {
             self.next += 1;
         }
@@ -135,7 +134,8 @@ impl Arrivals {
     }
 }
 
-/// Writes status chunks: runs of eight and more as run lengths, the rest seven at a time.
+/// Writes status chunks: run-length chunks for eight or more equal symbols, otherwise status
+/// vectors.
 fn write_chunks(symbols: &[u8], out: &mut [u8]) -> usize {
     let mut len = 0;
     let mut rest = symbols;
@@ -161,9 +161,9 @@ fn write_chunks(symbols: &[u8], out: &mut [u8]) -> usize {
     len
 }
 
-/// Reads a feedback packet (header included): calls `each` with every sequence number and its
-/// arrival in microseconds since the sender's epoch, `None` if it did not arrive. Returns whether the
-/// packet was well formed; what was read up to a fault has been reported.
+/// Parses a feedback packet, including its header. Calls `each` with every sequence number and its
+/// arrival in microseconds, or `None` if it was lost. Returns false for a malformed packet,
+/// possibly after some calls.
 pub fn read(packet: &[u8], mut each: impl FnMut(u16, Option<u64>)) -> bool {
     let Some(head) = packet.first_chunk::<20>() else {
         return false;
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_pause_starts_a_new_packet() {
+    fn delta_overflow_starts_a_new_feedback_packet() {
         let mut arrivals = Arrivals::default();
         arrivals.record(10, 1_000_000);
         arrivals.record(11, 60_000_000);
@@ -290,7 +290,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_arrives_is_reported(
+        fn every_arrival_is_reported(
             start in any::<u16>(),
             packets in proptest::collection::vec((any::<bool>(), 0_u64..20_000), 1..400)
         ) {

@@ -1,50 +1,50 @@
-//! What a subscriber's path can take: a simple response to its bandwidth estimate (REMB) and loss.
+//! Simple congestion control for one subscriber, based on REMB and loss and evaluated once a
+//! second.
 //!
-//! One per subscribing peer, asked once a second. If the estimate stays well below what is sent,
-//! one video track is to go down a layer; after a while without trouble one may try to go up again,
-//! and a failed try makes the next one wait longer. An estimate of the receiver cannot grow far
-//! above what it receives, so going up has to be tried, not computed.
+//! If the estimate stays well below the send rate, one video track drops a layer. After a stable
+//! period, one track probes the next higher layer; failed probes back off. Probing is needed
+//! because REMB cannot grow far above the received rate.
 
 use std::time::{Duration, Instant};
 
 use flotilla_model::unit::Bitrate;
 
-/// The estimate must lie below this share of the sent rate, in percent, to count as too low.
+/// An estimate below this percentage of the send rate signals congestion.
 const LOW_PERCENT: u64 = 80;
-/// Loss above which the path is taken to be full, 1/256: 15 %.
+/// Fraction lost above which the path is congested, in 1/256 (15 %).
 const LOSS_HIGH: u8 = 38;
-/// Checks in a row that must agree before a layer is given up.
-const STRIKES: u32 = 3;
-/// First and longest pause before trying to go up.
+/// Consecutive congested evaluations before a layer is dropped.
+const CONGESTED_CHECKS_MAX: u32 = 3;
+/// Initial and maximum delay before probing a higher layer.
 const RAISE_AFTER: Duration = Duration::from_secs(8);
 const RAISE_AFTER_MAX: Duration = Duration::from_secs(120);
-/// A fall within this time of a rise is blamed on the rise.
-const BLAME: Duration = Duration::from_secs(10);
-/// An estimate older than this says nothing.
-const STALE: Duration = Duration::from_secs(5);
-/// First and longest pause of video after a connection has stalled. Each new start asks publishers for
-/// key frames, which all other subscribers get too.
+/// Congestion within this time of raising a layer or resuming video doubles the backoff.
+const BACKOFF_WINDOW: Duration = Duration::from_secs(10);
+/// Maximum age of a usable bandwidth estimate.
+const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(5);
+/// Initial and maximum video pause after a TCP stall. Each resume requests key frames, which all
+/// other subscribers also receive.
 const STALL_PAUSE: Duration = Duration::from_millis(500);
 const STALL_PAUSE_MAX: Duration = Duration::from_secs(16);
 
-/// What to do.
+/// The layer change that congestion control recommends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Advice {
-    /// Nothing.
-    Stay,
-    /// One track down one layer.
+pub enum LayerChange {
+    /// Keep the current layers.
+    Keep,
+    /// Lower one track by one layer.
     Lower,
-    /// One track up one layer.
+    /// Raise one track by one layer.
     Raise,
 }
 
-/// State of one subscriber's path.
+/// Congestion control state of one subscriber.
 #[derive(Debug)]
 pub struct Congestion {
     estimate: Option<(Bitrate, Instant)>,
-    strikes: u32,
+    congested_checks: u32,
     pause: Duration,
-    /// When something last went wrong or was changed.
+    /// Time of the last layer change or stall.
     changed: Option<Instant>,
     raised: Option<Instant>,
     /// The end of the last pause after a stall, and its length.
@@ -55,7 +55,7 @@ impl Default for Congestion {
     fn default() -> Self {
         Self {
             estimate: None,
-            strikes: 0,
+            congested_checks: 0,
             pause: RAISE_AFTER,
             changed: None,
             raised: None,
@@ -65,16 +65,17 @@ impl Default for Congestion {
 }
 
 impl Congestion {
-    /// The subscriber reported an estimate.
+    /// Records a REMB estimate from the subscriber.
     pub fn estimated(&mut self, now: Instant, bitrate: Bitrate) {
         self.estimate = Some((bitrate, now));
     }
 
-    /// The subscriber's connection has dropped video. The pause doubles if the last one has just ended.
+    /// Pauses video after the connection dropped some. The pause doubles if the last one just
+    /// ended.
     pub fn stalled(&mut self, now: Instant) {
         let pause = match self.stall {
             Some((end, _)) if now < end => return,
-            Some((end, pause)) if now < end + BLAME => (pause * 2).min(STALL_PAUSE_MAX),
+            Some((end, pause)) if now < end + BACKOFF_WINDOW => (pause * 2).min(STALL_PAUSE_MAX),
             _ => STALL_PAUSE,
         };
         self.stall = Some((now + pause, pause));
@@ -88,48 +89,52 @@ impl Congestion {
     }
 
     fn lowered(&mut self, now: Instant) {
-        self.strikes = 0;
-        if self.raised.take().is_some_and(|at| now < at + BLAME) {
+        self.congested_checks = 0;
+        if self
+            .raised
+            .take()
+            .is_some_and(|at| now < at + BACKOFF_WINDOW)
+        {
             self.pause = (self.pause * 2).min(RAISE_AFTER_MAX);
         }
         self.changed = Some(now);
     }
 
-    /// Judges once a second: `sent` is what goes to the peer, `fraction_lost` the worst of its
-    /// reports, `is_lowered` whether a track stands below what is wanted.
-    pub fn judge(
+    /// Recommends a layer change; call once a second. `sent` is the send rate and `fraction_lost`
+    /// the highest reported loss. `is_lowered` is true if a track is below its desired layer.
+    pub fn evaluate(
         &mut self,
         now: Instant,
         sent: Bitrate,
         fraction_lost: u8,
         is_lowered: bool,
-    ) -> Advice {
+    ) -> LayerChange {
         let estimate = self
             .estimate
-            .filter(|(_, at)| now.saturating_duration_since(*at) < STALE)
+            .filter(|(_, at)| now.saturating_duration_since(*at) < ESTIMATE_AGE_MAX)
             .map(|(bitrate, _)| bitrate);
         let is_low = estimate.is_some_and(|estimate| estimate.0 * 100 < sent.0 * LOW_PERCENT);
         if is_low || (estimate.is_some() && fraction_lost > LOSS_HIGH) {
-            self.strikes += 1;
-            if self.strikes >= STRIKES {
+            self.congested_checks += 1;
+            if self.congested_checks >= CONGESTED_CHECKS_MAX {
                 self.lowered(now);
-                return Advice::Lower;
+                return LayerChange::Lower;
             }
-            return Advice::Stay;
+            return LayerChange::Keep;
         }
-        self.strikes = 0;
-        let is_calm = self
+        self.congested_checks = 0;
+        let is_steady = self
             .changed
             .is_none_or(|at| now.saturating_duration_since(at) >= self.pause);
-        if is_lowered && is_calm {
+        if is_lowered && is_steady {
             self.changed = Some(now);
             self.raised = Some(now);
-            return Advice::Raise;
+            return LayerChange::Raise;
         }
-        if !is_lowered && is_calm {
+        if !is_lowered && is_steady {
             self.pause = RAISE_AFTER;
         }
-        Advice::Stay
+        LayerChange::Keep
     }
 }
 
@@ -137,8 +142,8 @@ impl Congestion {
 mod tests {
     use super::*;
 
-    /// A path of fixed capacity whose estimate is what a receiver would report, and a sender with
-    /// three layers that follows the advice.
+    /// Simulates a three-layer sender on a path of fixed capacity. Returns the layer of each
+    /// second.
     fn simulate(capacity: u64, seconds: u64) -> Vec<usize> {
         let layers = [150_000, 500_000, 1_700_000];
         let mut now = crate::test_epoch();
@@ -151,10 +156,10 @@ mod tests {
             let estimate = (received * 3 / 2).min(capacity);
             let lost = (sent - received) * 256 / sent;
             congestion.estimated(now, Bitrate(estimate));
-            match congestion.judge(now, Bitrate(sent), lost as u8, layer < 2) {
-                Advice::Lower => layer = layer.saturating_sub(1),
-                Advice::Raise => layer += 1,
-                Advice::Stay => (),
+            match congestion.evaluate(now, Bitrate(sent), lost as u8, layer < 2) {
+                LayerChange::Lower => layer = layer.saturating_sub(1),
+                LayerChange::Raise => layer += 1,
+                LayerChange::Keep => (),
             }
             history.push(layer);
             now += Duration::from_secs(1);
@@ -163,12 +168,12 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_path_is_left_alone() {
+    fn top_layer_is_kept_when_bandwidth_suffices() {
         assert!(simulate(5_000_000, 120).iter().all(|layer| *layer == 2));
     }
 
     #[test]
-    fn a_narrow_path_settles_on_the_layer_that_fits() {
+    fn limited_bandwidth_converges_on_the_layer_that_fits() {
         let history = simulate(700_000, 600);
         assert_eq!(history[4], 1);
         let at_top = history[60..].iter().filter(|layer| **layer == 2).count();
@@ -177,13 +182,13 @@ mod tests {
     }
 
     #[test]
-    fn without_an_estimate_nothing_is_lowered() {
+    fn layer_is_not_lowered_without_an_estimate() {
         let mut now = crate::test_epoch();
         let mut congestion = Congestion::default();
         for _ in 0..20 {
             assert_eq!(
-                congestion.judge(now, Bitrate(1_000_000), 200, false),
-                Advice::Stay
+                congestion.evaluate(now, Bitrate(1_000_000), 200, false),
+                LayerChange::Keep
             );
             now += Duration::from_secs(1);
         }

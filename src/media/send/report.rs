@@ -1,7 +1,7 @@
-//! Sender reports to a subscriber, and what its receiver reports say.
+//! Per-subscription RTCP state: the sender reports sent, and RTT and loss from receiver reports.
 //!
-//! One per subscription, cold. A report's wall clock is the publisher's own, carried over from its
-//! sender reports: audio and video of one publisher stay in step, on whatever node they are heard.
+//! Sender reports carry the publisher's own NTP clock, so its audio and video stay synchronized on
+//! every node.
 
 use std::time::{Duration, Instant};
 
@@ -9,33 +9,33 @@ use crate::rtp::rtcp::ReportBlock;
 
 /// Time between reception reports to publishers, and between sender reports to subscribers.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Reports remembered for the round trip.
-const REMEMBERED: usize = 8;
+/// Number of recent sender reports kept for RTT calculation.
+const HISTORY_LEN: usize = 8;
 
-/// Reports of one subscription.
+/// RTCP report state of one subscription.
 #[derive(Debug, Default)]
 pub struct Reports {
-    sent: [(u32, Option<Instant>); REMEMBERED],
+    sent: [(u32, Option<Instant>); HISTORY_LEN],
     next: usize,
-    /// Round trip, smoothed.
+    /// Smoothed RTT.
     rtt: Option<Duration>,
-    /// Cumulative loss by the last report.
+    /// Cumulative packets lost, from the latest receiver report.
     packets_lost: i32,
-    /// Fraction lost by the last report, 1/256.
+    /// Fraction lost in 1/256, from the latest receiver report.
     fraction_lost: u8,
-    is_heard: bool,
+    has_report: bool,
 }
 
 impl Reports {
-    /// A sender report with this wall time was sent.
+    /// Records that a sender report with this NTP timestamp was sent.
     pub fn sent(&mut self, now: Instant, ntp: u64) {
-        self.sent[self.next % REMEMBERED] = ((ntp >> 16) as u32, Some(now));
+        self.sent[self.next % HISTORY_LEN] = ((ntp >> 16) as u32, Some(now));
         self.next += 1;
     }
 
-    /// A report block about the subscription arrived.
+    /// Updates loss and RTT from a subscriber's report block.
     pub fn received(&mut self, now: Instant, block: &ReportBlock) {
-        self.is_heard = true;
+        self.has_report = true;
         self.packets_lost = block.packets_lost;
         self.fraction_lost = block.fraction_lost;
         let sent = self
@@ -43,19 +43,21 @@ impl Reports {
             .iter()
             .find(|(ntp, at)| *ntp == block.last_report && at.is_some());
         if let Some((_, Some(at))) = sent {
-            let held = Duration::from_micros(u64::from(block.delay) * 1_000_000 / 65_536);
-            let sample = now.saturating_duration_since(*at).saturating_sub(held);
+            let receiver_delay = Duration::from_micros(u64::from(block.delay) * 1_000_000 / 65_536);
+            let sample = now
+                .saturating_duration_since(*at)
+                .saturating_sub(receiver_delay);
             self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
         }
     }
 
-    /// The subscriber has reported: it has bound the SSRC.
+    /// Returns whether a report block has arrived, which proves that the subscriber bound the SSRC.
     #[must_use]
-    pub fn is_heard(&self) -> bool {
-        self.is_heard
+    pub fn has_report(&self) -> bool {
+        self.has_report
     }
 
-    /// Round trip, once known.
+    /// Returns the smoothed RTT, if measured.
     #[must_use]
     pub fn rtt(&self) -> Option<Duration> {
         self.rtt
@@ -79,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_round_trip_leaves_out_the_receivers_delay() {
+    fn rtt_excludes_the_receiver_delay() {
         let now = crate::test_epoch();
         let mut reports = Reports::default();
         reports.sent(now, 0x0001_2345_6789_abcd);
@@ -92,7 +94,7 @@ mod tests {
         };
         reports.received(now + Duration::from_millis(580), &block);
         assert_eq!(reports.rtt(), Some(Duration::from_millis(80)));
-        assert!(reports.is_heard());
+        assert!(reports.has_report());
         assert_eq!(reports.packets_lost(), 0);
         assert_eq!(reports.fraction_lost(), 9);
         let unknown = ReportBlock {

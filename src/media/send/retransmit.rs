@@ -1,20 +1,20 @@
-//! How much may be sent again, and what was just sent again.
+//! Rate-limits and deduplicates retransmissions.
 //!
-//! One per subscription and per outgoing relay. Without a bound, a receiver on a congested path
-//! would multiply the load that congests it.
+//! Each subscription and outgoing relay has its own limiter. Without one, NACKs from a congested
+//! receiver would add to the congestion.
 
 use std::time::{Duration, Instant};
 
 use flotilla_model::unit::Bitrate;
 
-/// Retransmissions remembered. A request for one of them within a round trip is a repetition.
+/// Number of recent retransmissions kept to detect duplicate requests within an RTT.
 const RECENT: usize = 64;
-/// Bytes that may be sent again at once: a large key frame.
+/// Token bucket capacity in bytes, enough for a large key frame.
 const BURST: u64 = 96 * 1_024;
-/// Least rate of retransmissions, bytes per second: audio must always be repaired.
+/// Minimum refill rate in bytes per second, so that audio can always be retransmitted.
 const RATE_MIN: u64 = 16 * 1_024;
 
-/// Budget and memory of retransmissions.
+/// A token bucket for retransmissions, with a list of the most recent ones.
 #[derive(Debug)]
 pub struct Retransmissions {
     recent: [(u64, Option<Instant>); RECENT],
@@ -37,14 +37,14 @@ impl Default for Retransmissions {
 }
 
 impl Retransmissions {
-    /// Packets sent again so far.
+    /// Returns the number of retransmitted packets.
     #[must_use]
     pub fn sent(&self) -> u64 {
         self.sent
     }
 
-    /// Whether `key`, a packet of `bytes`, may be sent again now; notes it if so. The budget fills
-    /// with the stream's own `bitrate`: repair may cost as much again as the stream, not more.
+    /// Returns whether packet `key` may be retransmitted now, and if so charges its `bytes`. The
+    /// bucket refills at the stream's `bitrate`, so retransmissions at most double the load.
     pub fn allow(
         &mut self,
         now: Instant,
@@ -54,18 +54,18 @@ impl Retransmissions {
         bitrate: Bitrate,
     ) -> bool {
         let pause = (rtt * 3 / 4).clamp(Duration::from_millis(5), Duration::from_millis(250));
-        let is_repetition = self.recent.iter().any(|(known, at)| {
+        let is_duplicate = self.recent.iter().any(|(known, at)| {
             *known == key && at.is_some_and(|at| now.saturating_duration_since(at) < pause)
         });
-        if is_repetition {
+        if is_duplicate {
             return false;
         }
         let since = self.filled.replace(now).unwrap_or(now);
-        let passed_ms = now.saturating_duration_since(since).as_millis() as u64;
+        let elapsed_ms = now.saturating_duration_since(since).as_millis() as u64;
         let rate = (bitrate.0 / 8).max(RATE_MIN);
-        self.tokens = (self.tokens + rate * passed_ms.min(10_000) / 1_000).min(BURST);
-        if passed_ms == 0 {
-            // Keep fractions of a millisecond from being lost call by call.
+        self.tokens = (self.tokens + rate * elapsed_ms.min(10_000) / 1_000).min(BURST);
+        if elapsed_ms == 0 {
+            // Keep the refill time, so that sub-millisecond intervals accumulate.
             self.filled = Some(since);
         }
         let bytes = bytes as u64;
@@ -87,24 +87,24 @@ mod tests {
     const RTT: Duration = Duration::from_millis(40);
 
     #[test]
-    fn repetitions_within_a_round_trip_are_ignored() {
+    fn duplicate_requests_within_an_rtt_are_ignored() {
         let now = crate::test_epoch();
-        let mut again = Retransmissions::default();
-        let mut ask = |at, key| again.allow(at, key, 1_000, RTT, Bitrate(1_000_000));
-        assert!(ask(now, 7));
-        assert!(!ask(now + RTT / 2, 7));
-        assert!(ask(now + RTT / 2, 8));
-        assert!(ask(now + RTT, 7));
-        assert_eq!(again.sent(), 3);
+        let mut limiter = Retransmissions::default();
+        let mut request = |at, key| limiter.allow(at, key, 1_000, RTT, Bitrate(1_000_000));
+        assert!(request(now, 7));
+        assert!(!request(now + RTT / 2, 7));
+        assert!(request(now + RTT / 2, 8));
+        assert!(request(now + RTT, 7));
+        assert_eq!(limiter.sent(), 3);
     }
 
     #[test]
-    fn the_rate_is_bounded_by_the_streams_own() {
+    fn retransmission_rate_is_limited_to_the_stream_bitrate() {
         let mut now = crate::test_epoch();
-        let mut again = Retransmissions::default();
+        let mut limiter = Retransmissions::default();
         let mut bytes = 0;
         for key in 0..100_000 {
-            if again.allow(now, key, 1_000, RTT, Bitrate(800_000)) {
+            if limiter.allow(now, key, 1_000, RTT, Bitrate(800_000)) {
                 bytes += 1_000;
             }
             now += Duration::from_micros(100);

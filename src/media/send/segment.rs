@@ -1,45 +1,44 @@
-//! How a received stream's numbers become a subscriber's.
+//! Maps received sequence numbers, timestamps and VP8 counters to those sent to a subscriber.
 //!
-//! Between two events (layer switch, dropped padding, resumption) every number of a subscription is
-//! the received one plus a constant. A [`Segment`] holds these constants; what is sent is a pure
-//! function of segment, template and stored packet. So a packet asked for again is rebuilt bit by
-//! bit from the shared ring, and nothing per packet is kept per subscriber.
+//! The offsets are constant between layer switches, dropped padding and resumes. A [`Segment`]
+//! holds them. A sent packet is a pure function of segment, header template and stored packet.
+//! Retransmissions are therefore rebuilt exactly from the shared ring, without per-subscriber
+//! packet state.
 
 use std::collections::VecDeque;
 
-use crate::receive::ring::Stored;
+use crate::receive::ring::StoredPacket;
 
-/// Segments remembered behind the current one. Switches are seconds apart and padding comes in
-/// runs, so this covers far more than the ring does.
+/// Number of past segments kept. Segments change rarely, so this covers more time than the ring.
 const HISTORY: usize = 32;
 
 /// A run of packets of one layer with constant offsets. All arithmetic wraps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Segment {
-    /// Received layer.
+    /// Index of the source layer.
     pub layer: u8,
-    /// Its generation when the segment began.
+    /// The source stream's generation when the segment began.
     pub generation: u32,
-    /// Headers carry the mid.
+    /// Whether headers carry the mid extension.
     pub has_mid: bool,
-    /// First received number.
+    /// First source sequence number.
     pub first: u64,
-    /// Last received number, inclusive; `u64::MAX` while the segment is current.
+    /// Last source sequence number, inclusive; `u64::MAX` while the segment is current.
     pub last: u64,
-    /// Sent sequence number less received.
+    /// Sent minus received sequence number.
     pub sequence_offset: u64,
-    /// Sent timestamp less received.
+    /// Sent minus received RTP timestamp.
     pub timestamp_offset: u32,
-    /// Sent picture id less received.
+    /// Sent minus received VP8 picture id.
     pub picture_offset: u16,
-    /// Sent TL0PICIDX less received.
+    /// Sent minus received TL0PICIDX.
     pub tl0_offset: u8,
 }
 
 impl Segment {
-    /// A segment that contains nothing.
+    /// Returns a segment with an empty range.
     #[must_use]
-    pub fn nothing() -> Self {
+    pub fn empty() -> Self {
         Self {
             layer: u8::MAX,
             generation: 0,
@@ -53,51 +52,51 @@ impl Segment {
         }
     }
 
-    /// It can hold packets.
+    /// Returns whether the range contains at least one sequence number.
     #[must_use]
-    pub fn is_something(&self) -> bool {
+    pub fn has_packets(&self) -> bool {
         self.first <= self.last
     }
 
-    /// Sent sequence number of a received one.
+    /// Maps a received sequence number to the sent one.
     #[must_use]
     pub fn sent(&self, received: u64) -> u64 {
         received.wrapping_add(self.sequence_offset)
     }
 
-    /// Received sequence number of a sent one, if it lies in this segment.
+    /// Maps a sent sequence number back to the received one, if it is in this segment.
     #[must_use]
     pub fn received(&self, sent: u64) -> Option<u64> {
         let received = sent.wrapping_sub(self.sequence_offset);
         self.contains(received).then_some(received)
     }
 
-    /// The received number belongs to it.
+    /// Returns whether a received sequence number is in this segment.
     #[must_use]
     pub fn contains(&self, received: u64) -> bool {
         (self.first..=self.last).contains(&received)
     }
 
-    /// Sent timestamp of a packet.
+    /// Returns the packet's rewritten RTP timestamp.
     #[must_use]
-    pub fn timestamp(&self, stored: &Stored) -> u32 {
+    pub fn timestamp(&self, stored: &StoredPacket) -> u32 {
         stored.timestamp.wrapping_add(self.timestamp_offset)
     }
 
-    /// Sent picture id of a packet.
+    /// Returns the packet's rewritten VP8 picture id.
     #[must_use]
-    pub fn picture(&self, stored: &Stored) -> u16 {
+    pub fn picture(&self, stored: &StoredPacket) -> u16 {
         stored.vp8.picture_id.wrapping_add(self.picture_offset) & 0x7fff
     }
 
-    /// Sent TL0PICIDX of a packet.
+    /// Returns the packet's rewritten TL0PICIDX.
     #[must_use]
-    pub fn tl0(&self, stored: &Stored) -> u8 {
+    pub fn tl0(&self, stored: &StoredPacket) -> u8 {
         stored.vp8.tl0.wrapping_add(self.tl0_offset)
     }
 }
 
-/// Past segments of a subscription, newest last; the oldest is forgotten.
+/// A bounded list of a subscription's past segments, newest last.
 #[derive(Debug, Default)]
 pub struct History {
     /// Grows on demand: most subscriptions switch rarely.
@@ -105,9 +104,9 @@ pub struct History {
 }
 
 impl History {
-    /// Remembers a segment that ended.
+    /// Appends a finished segment. Evicts the oldest if the history is full.
     pub fn push(&mut self, segment: Segment) {
-        if !segment.is_something() {
+        if !segment.has_packets() {
             return;
         }
         if self.segments.len() == HISTORY {
@@ -116,7 +115,7 @@ impl History {
         self.segments.push_back(segment);
     }
 
-    /// Forgets everything: nothing sent before can be rebuilt.
+    /// Removes all segments, so that earlier packets can no longer be retransmitted.
     pub fn clear(&mut self) {
         self.segments.clear();
     }
@@ -125,7 +124,7 @@ impl History {
         self.segments.iter().rev()
     }
 
-    /// Segment that a received packet belongs to.
+    /// Returns the segment that contains a received packet.
     #[must_use]
     pub fn find_received(&self, layer: u8, generation: u32, received: u64) -> Option<&Segment> {
         self.newest_first().find(|segment| {
@@ -133,7 +132,7 @@ impl History {
         })
     }
 
-    /// Segment in which a number was sent.
+    /// Returns the segment that contains a sent sequence number.
     #[must_use]
     pub fn find_sent(&self, sent: u64) -> Option<&Segment> {
         self.newest_first()
@@ -151,25 +150,25 @@ mod tests {
             first,
             last,
             sequence_offset: sent.wrapping_sub(first),
-            ..Segment::nothing()
+            ..Segment::empty()
         }
     }
 
     #[test]
-    fn numbers_map_both_ways() {
+    fn sequence_numbers_map_in_both_directions() {
         let segment = segment(1, 1_000, 1_009, 500);
         assert_eq!(segment.sent(1_003), 503);
         assert_eq!(segment.received(503), Some(1_003));
         assert_eq!(segment.received(499), None);
         assert_eq!(segment.received(510), None);
-        assert!(!Segment::nothing().contains(0));
-        assert!(!Segment::nothing().contains(u64::MAX));
+        assert!(!Segment::empty().contains(0));
+        assert!(!Segment::empty().contains(u64::MAX));
     }
 
     #[test]
-    fn the_newest_segments_are_found() {
+    fn history_keeps_only_the_newest_segments() {
         let mut history = History::default();
-        history.push(Segment::nothing());
+        history.push(Segment::empty());
         for index in 0..40_u64 {
             history.push(segment(0, index * 10, index * 10 + 9, 1_000 + index * 9));
         }

@@ -1,5 +1,5 @@
-//! TURN's messages, read and written with rtc-stun and rtc-turn. Attributes behind the signature are
-//! ignored (RFC 8489 §14.5).
+//! Parses and encodes TURN messages with rtc-stun and rtc-turn. Attributes after MESSAGE-INTEGRITY
+//! are ignored (RFC 8489 §14.5).
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -19,10 +19,10 @@ use rtc_turn::proto::peeraddr::PeerAddress;
 use super::REALM;
 use crate::peer::ice::message::{decode, is_signed_with};
 
-/// The attributes of an answer.
+/// The attributes of a response.
 pub(super) type Attributes = Vec<Box<dyn Setter>>;
 
-/// The attributes that a server has to understand, as far as this one does.
+/// The comprehension-required attributes that this server supports.
 const KNOWN: [AttrType; 12] = [
     attribute::ATTR_USERNAME,
     attribute::ATTR_REALM,
@@ -41,40 +41,40 @@ const KNOWN: [AttrType; 12] = [
 /// Why a message is refused. The codes are those of RFC 8489 §14.8 and RFC 8656 §19.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TurnError {
-    /// The request is not signed. Every client begins that way.
+    /// The request has no MESSAGE-INTEGRITY, as is normal for a client's first request.
     Challenge,
-    /// The nonce is not this client's.
+    /// The nonce differs from the one issued to this client.
     StaleNonce,
-    /// Unknown user or wrong password. RFC 8489 has 401 for it; LiveKit's tests demand 400.
+    /// Unknown user or wrong password. RFC 8489 specifies 401, but LiveKit's tests require 400.
     BadCredentials,
     /// The credentials have expired.
     ExpiredCredentials,
-    /// Another user has made the allocation.
+    /// The allocation belongs to another user.
     OtherUser,
-    /// The message breaks the format, or lacks an attribute.
+    /// The message is invalid or lacks a required attribute.
     Malformed,
-    /// An attribute must be understood, and is not.
+    /// A comprehension-required attribute is not supported.
     UnknownAttribute,
-    /// There is no allocation, or there is one already.
+    /// The message needs an allocation and none exists, or it requests a second one.
     AllocationMismatch,
-    /// The client asks for a relay other than UDP.
+    /// The requested relay transport is not UDP.
     UnsupportedTransport,
-    /// The node has no address of that family.
+    /// The node has no address in the requested family.
     UnsupportedFamily,
-    /// The peer's family is not the allocation's.
+    /// The peer's address family differs from the allocation's.
     PeerFamily,
-    /// The peer is no media address of this cluster, or has no permission.
+    /// The peer is not a media address of this cluster, or has no permission.
     ForbiddenPeer,
     /// The participant or the address has too many allocations.
     Quota,
-    /// The node or the allocation is full, or the client asks for certain ports.
+    /// The node or allocation is full, or the request has EVEN-PORT or RESERVATION-TOKEN.
     NoCapacity,
-    /// The client asks too often. It gets no answer.
+    /// The client exceeded the request rate limit. No response is sent.
     TooManyRequests,
 }
 
 impl TurnError {
-    /// Its error code, and its name in answers and metrics.
+    /// Returns the STUN error code, and the name used as reason phrase and metric label.
     #[must_use]
     pub const fn code_and_name(self) -> (u16, &'static str) {
         match self {
@@ -99,9 +99,9 @@ impl TurnError {
 
 /// A client's STUN message.
 pub(super) struct TurnMessage {
-    /// Without the signature and what follows it.
+    /// The message up to, but excluding, MESSAGE-INTEGRITY.
     message: Message,
-    /// All of it, if it has a signature.
+    /// The complete message, if it has MESSAGE-INTEGRITY.
     signed: Option<Message>,
 }
 
@@ -130,7 +130,7 @@ impl TurnMessage {
         self.signed.is_some()
     }
 
-    /// Checks the signature. Returns the key for the answer.
+    /// Verifies MESSAGE-INTEGRITY. Returns the key for signing the response.
     pub(super) fn verify(&self, name: &str, password: String) -> Result<Vec<u8>, TurnError> {
         let key = MessageIntegrity::long_term_integrity_key(
             name.to_owned(),
@@ -172,7 +172,7 @@ impl TurnMessage {
         get(&self.message)
     }
 
-    /// At least one.
+    /// Returns all XOR-PEER-ADDRESS values. Fails if there is none.
     pub(super) fn peers(&self) -> Result<Vec<SocketAddr>, TurnError> {
         self.value(attribute::ATTR_XOR_PEER_ADDRESS)
             .ok_or(TurnError::Malformed)?;
@@ -188,7 +188,7 @@ impl TurnMessage {
             .collect()
     }
 
-    /// The place of the DATA attribute's value in the message.
+    /// Returns the byte range of the DATA attribute's value.
     pub(super) fn data(&self) -> Result<Range<usize>, TurnError> {
         let mut at = MESSAGE_HEADER_SIZE;
         for one in &self.message.attributes.0 {
@@ -236,7 +236,7 @@ fn get<T: Getter + Default>(message: &Message) -> Result<T, TurnError> {
     Ok(value)
 }
 
-/// RFC 8656 §11.3.
+/// Encodes a Data indication (RFC 8656 §11.3).
 pub(super) fn data_indication(id: TransactionId, peer: SocketAddr, datagram: &[u8]) -> Vec<u8> {
     let peer = PeerAddress {
         ip: peer.ip(),

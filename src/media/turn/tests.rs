@@ -1,4 +1,4 @@
-//! A TURN session: requests in, answers and datagrams out.
+//! Tests of TURN authentication, permissions, channels and limits.
 
 use rtc_crypto::providers::AwsLcRsCrypto;
 use rtc_stun::integrity::MessageIntegrity;
@@ -24,13 +24,13 @@ fn peer(text: &str) -> Box<dyn Setter> {
     })
 }
 
-struct OneAddress {
+struct SingleAddressPolicy {
     has_expired: bool,
 }
 
-impl Authority for OneAddress {
+impl TurnPolicy for SingleAddressPolicy {
     fn user(&self, name: &str) -> Option<User> {
-        (name != "stranger").then(|| User {
+        (name != "unknown").then(|| User {
             password: "right".into(),
             has_expired: self.has_expired,
         })
@@ -45,16 +45,16 @@ impl Authority for OneAddress {
     }
 }
 
-struct Caller {
+struct Client {
     now: Instant,
     session: TurnSession,
-    node: OneAddress,
+    node: SingleAddressPolicy,
     /// User, password and nonce.
     login: [&'static str; 3],
     id: u8,
 }
 
-impl Caller {
+impl Client {
     fn new(carrier: Carrier) -> Self {
         Self {
             now: crate::test_epoch(),
@@ -64,19 +64,19 @@ impl Caller {
                 carrier,
                 "fresh".into(),
             ),
-            node: OneAddress { has_expired: false },
+            node: SingleAddressPolicy { has_expired: false },
             login: ["anna", "right", "fresh"],
             id: 0,
         }
     }
 
     fn bound(carrier: Carrier) -> Self {
-        let mut caller = Self::new(carrier);
+        let mut client = Self::new(carrier);
         assert_eq!(
-            (caller.allocate(), caller.bind(0x4000, MEDIA)),
+            (client.allocate(), client.bind(0x4000, MEDIA)),
             (None, None)
         );
-        caller
+        client
     }
 
     fn signed(&mut self, method: Method, mut attributes: Attributes) -> Vec<u8> {
@@ -109,13 +109,13 @@ impl Caller {
         }
     }
 
-    fn ask(&mut self, method: Method, attributes: Attributes) -> Option<TurnError> {
-        let request = self.signed(method, attributes);
-        self.send(&request)
+    fn request(&mut self, method: Method, attributes: Attributes) -> Option<TurnError> {
+        let bytes = self.signed(method, attributes);
+        self.send(&bytes)
     }
 
     fn allocate(&mut self) -> Option<TurnError> {
-        self.ask(
+        self.request(
             METHOD_ALLOCATE,
             vec![Box::new(RequestedTransport {
                 protocol: PROTO_UDP,
@@ -124,7 +124,7 @@ impl Caller {
     }
 
     fn bind(&mut self, channel: u16, to: &str) -> Option<TurnError> {
-        self.ask(
+        self.request(
             METHOD_CHANNEL_BIND,
             vec![Box::new(ChannelNumber(channel)), peer(to)],
         )
@@ -147,111 +147,111 @@ impl Caller {
 }
 
 #[test]
-fn only_valid_credentials_allocate_and_only_once() {
-    let mut caller = Caller::new(Carrier::Udp);
+fn allocate_requires_valid_credentials_and_succeeds_once() {
+    let mut client = Client::new(Carrier::Udp);
     let tcp = Box::new(RequestedTransport {
         protocol: PROTO_TCP,
     });
     assert_eq!(
-        caller.ask(METHOD_ALLOCATE, vec![tcp]),
+        client.request(METHOD_ALLOCATE, vec![tcp]),
         Some(UnsupportedTransport)
     );
     for (login, has_expired, error) in [
-        (["stranger", "right", "fresh"], false, Some(BadCredentials)),
+        (["unknown", "right", "fresh"], false, Some(BadCredentials)),
         (["anna", "wrong", "fresh"], false, Some(BadCredentials)),
         (["anna", "right", "old"], false, Some(StaleNonce)),
         (["anna", "right", "fresh"], true, Some(ExpiredCredentials)),
         (["anna", "right", "fresh"], false, None),
     ] {
-        (caller.login, caller.node.has_expired) = (login, has_expired);
-        assert_eq!(caller.allocate(), error);
-        assert_eq!(caller.session.deadline().is_some(), error.is_none());
+        (client.login, client.node.has_expired) = (login, has_expired);
+        assert_eq!(client.allocate(), error);
+        assert_eq!(client.session.deadline().is_some(), error.is_none());
     }
-    caller.id -= 1;
-    assert_eq!(caller.allocate(), None, "a retransmission");
-    assert_eq!(caller.allocate(), Some(AllocationMismatch));
-    caller.login[0] = "ben";
-    assert_eq!(caller.bind(0x4000, MEDIA), Some(OtherUser));
+    client.id -= 1;
+    assert_eq!(client.allocate(), None, "a retransmission");
+    assert_eq!(client.allocate(), Some(AllocationMismatch));
+    client.login[0] = "ben";
+    assert_eq!(client.bind(0x4000, MEDIA), Some(OtherUser));
 }
 
 #[test]
 fn data_needs_a_permission_for_a_media_address() {
-    let mut caller = Caller::new(Carrier::Udp);
-    assert_eq!(caller.indicate(MEDIA), Some(AllocationMismatch));
-    caller.allocate();
+    let mut client = Client::new(Carrier::Udp);
+    assert_eq!(client.indicate(MEDIA), Some(AllocationMismatch));
+    client.allocate();
     let both = vec![peer(MEDIA), peer("127.0.0.1:7882")];
     assert_eq!(
-        caller.ask(METHOD_CREATE_PERMISSION, both),
+        client.request(METHOD_CREATE_PERMISSION, both),
         Some(ForbiddenPeer)
     );
     let mut unsigned = Message::new();
     unsigned
-        .write(&caller.signed(METHOD_CREATE_PERMISSION, vec![]))
+        .write(&client.signed(METHOD_CREATE_PERMISSION, vec![]))
         .expect("decodes");
     peer(MEDIA).add_to(&mut unsigned).expect("fits");
-    assert_eq!(caller.send(&unsigned.raw), Some(Malformed));
-    assert_eq!(caller.indicate(MEDIA), Some(ForbiddenPeer));
+    assert_eq!(client.send(&unsigned.raw), Some(Malformed));
+    assert_eq!(client.indicate(MEDIA), Some(ForbiddenPeer));
 
     assert_eq!(
-        caller.ask(METHOD_CREATE_PERMISSION, vec![peer("192.0.2.1:0")]),
+        client.request(METHOD_CREATE_PERMISSION, vec![peer("192.0.2.1:0")]),
         None
     );
-    assert_eq!(caller.indicate(MEDIA), None);
+    assert_eq!(client.indicate(MEDIA), None);
     assert!(
-        caller.receive().starts_with(&[0x00, 0x17]),
+        client.receive().starts_with(&[0x00, 0x17]),
         "a Data indication"
     );
-    assert_eq!(caller.indicate("192.0.2.1:22"), Some(ForbiddenPeer));
-    caller.now += PERMISSION_LIFETIME;
-    assert_eq!(caller.indicate(MEDIA), Some(ForbiddenPeer));
-    assert!(caller.receive().is_empty());
+    assert_eq!(client.indicate("192.0.2.1:22"), Some(ForbiddenPeer));
+    client.now += PERMISSION_LIFETIME;
+    assert_eq!(client.indicate(MEDIA), Some(ForbiddenPeer));
+    assert!(client.receive().is_empty());
 }
 
 #[test]
 fn channel_data_is_padded_on_tcp_only() {
     let padded = b"\x40\0\0\x05hello\0\0\0";
     for (carrier, len) in [(Carrier::Udp, 9), (Carrier::Tcp, 12), (Carrier::Tls, 12)] {
-        let mut caller = Caller::bound(carrier);
-        assert_eq!(caller.receive(), padded[..len]);
-        assert_eq!(caller.send(&padded[..len]), None);
-        assert_eq!(caller.send(&padded[..8]), Some(Malformed));
-        assert_eq!(caller.bind(0x4001, MEDIA), Some(Malformed));
+        let mut client = Client::bound(carrier);
+        assert_eq!(client.receive(), padded[..len]);
+        assert_eq!(client.send(&padded[..len]), None);
+        assert_eq!(client.send(&padded[..8]), Some(Malformed));
+        assert_eq!(client.bind(0x4001, MEDIA), Some(Malformed));
     }
 }
 
 #[test]
 fn an_allocation_outlives_its_credentials_only_while_it_carries_media() {
-    let mut caller = Caller::bound(Carrier::Tcp);
-    caller.node.has_expired = true;
+    let mut client = Client::bound(Carrier::Tcp);
+    client.node.has_expired = true;
     let forever = || -> Attributes { vec![Box::new(Lifetime(DEFAULT_LIFETIME * 1000))] };
     for _ in 0..5 {
-        caller.receive();
-        caller.now += DEFAULT_LIFETIME / 2;
-        assert_eq!(caller.ask(METHOD_REFRESH, forever()), None);
+        client.receive();
+        client.now += DEFAULT_LIFETIME / 2;
+        assert_eq!(client.request(METHOD_REFRESH, forever()), None);
         assert_eq!(
-            caller.session.deadline(),
-            Some(caller.now + DEFAULT_LIFETIME)
+            client.session.deadline(),
+            Some(client.now + DEFAULT_LIFETIME)
         );
     }
-    caller.now += DEFAULT_LIFETIME / 2;
+    client.now += DEFAULT_LIFETIME / 2;
     assert_eq!(
-        caller.ask(METHOD_REFRESH, forever()),
+        client.request(METHOD_REFRESH, forever()),
         Some(ExpiredCredentials)
     );
     assert_eq!(
-        caller.ask(METHOD_REFRESH, vec![Box::new(Lifetime(Duration::ZERO))]),
+        client.request(METHOD_REFRESH, vec![Box::new(Lifetime(Duration::ZERO))]),
         None
     );
-    assert_eq!(caller.indicate(MEDIA), Some(AllocationMismatch));
+    assert_eq!(client.indicate(MEDIA), Some(AllocationMismatch));
 }
 
 #[test]
 fn requests_are_bounded_per_second() {
-    let mut caller = Caller::bound(Carrier::Tcp);
+    let mut client = Client::bound(Carrier::Tcp);
     let last = (0..REQUESTS_MAX)
-        .filter_map(|_| caller.bind(0x4000, MEDIA))
+        .filter_map(|_| client.bind(0x4000, MEDIA))
         .next();
     assert_eq!(last, Some(TooManyRequests));
-    caller.now += Duration::from_secs(1);
-    assert_eq!(caller.bind(0x4000, MEDIA), None);
+    client.now += Duration::from_secs(1);
+    assert_eq!(client.bind(0x4000, MEDIA), None);
 }

@@ -13,7 +13,7 @@ use std::time::Instant;
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE, Engine as _};
 use flotilla_media::path::{Carrier, ConnectionId, Path};
-use flotilla_media::turn::{Authority, TurnError, TurnOutput, TurnSession, User};
+use flotilla_media::turn::{TurnError, TurnOutput, TurnPolicy, TurnSession, User};
 use flotilla_model::id::ParticipantSid;
 use flotilla_net::tcp::limiter::{ConnectionLimiter, Permit};
 use flotilla_signal::ice_servers::TurnUser;
@@ -224,7 +224,7 @@ impl Drop for Reservation {
     }
 }
 
-impl Authority for Account {
+impl TurnPolicy for Account {
     fn user(&self, name: &str) -> Option<User> {
         let user = TurnUser::named(name, &self.server.settings.keys)?;
         Some(User {

@@ -14,7 +14,7 @@ use flotilla_media::engine::Engine;
 use flotilla_media::event::Event;
 use flotilla_media::relay::keys::{DirectionKey, End, HEAD_LEN};
 use flotilla_media::relay::message::{self, Clock, Media, Status, TrackRef, Want};
-use flotilla_media::rtp::extension::Carried;
+use flotilla_media::rtp::extension::ForwardedExtensions;
 use flotilla_model::fixture;
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid, fnv1a};
 use flotilla_model::track::{Kind, Layer, Quality, Source, Track, TrackCodec};
@@ -335,8 +335,8 @@ fn edited(draw: &mut Draw<'_>) -> String {
     lines.join("\r\n") + "\r\n"
 }
 
-fn carried(draw: &mut Draw<'_>) -> Carried {
-    let mut carried = Carried::default();
+fn carried(draw: &mut Draw<'_>) -> ForwardedExtensions {
+    let mut carried = ForwardedExtensions::default();
     if draw.flag() {
         carried.audio_level = Some(draw.byte());
     }

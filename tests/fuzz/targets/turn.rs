@@ -9,7 +9,7 @@ use aws_lc_rs::hmac;
 use flotilla_media::framing::{FRAME_LEN_MAX, Framing};
 use flotilla_media::path::{Carrier, ConnectionId};
 use flotilla_media::peer::ice::request_ufrag;
-use flotilla_media::turn::{Authority, TurnError, TurnOutput, TurnSession, User};
+use flotilla_media::turn::{TurnError, TurnOutput, TurnPolicy, TurnSession, User};
 use flotilla_signal::ice_servers::TurnUser;
 
 const MEDIA: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 7882);
@@ -18,7 +18,7 @@ const KEY: u128 = 0x398c_9768_6bbc_6edd_a6a2_7622_36fb_1b57;
 
 struct AnyUser;
 
-impl Authority for AnyUser {
+impl TurnPolicy for AnyUser {
     fn user(&self, name: &str) -> Option<User> {
         let has_expired = TurnUser::named(name, &super::keys()).is_some();
         Some(User {

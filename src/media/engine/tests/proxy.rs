@@ -3,7 +3,7 @@
 
 use super::takeover::{self, Call, Kinds};
 use super::*;
-use crate::reach::Reach;
+use crate::reach::Reachability;
 
 fn links(world: &mut World) {
     for engine in 0..3 {
@@ -107,7 +107,7 @@ fn a_v0_call_moves_on_proxied_paths() {
 /// What a client said to a node that nobody hears is not acknowledged, and said again to whoever is its next home.
 #[test]
 fn an_isolated_node_does_not_proxy_a_path_with_unconfirmed_data() {
-    let reach = Reach::new(crate::test_epoch());
+    let reach = Reachability::new(crate::test_epoch());
     let world = World::with(3, |config| {
         config.data.hold_max = Duration::from_millis(100);
         config.data.reach = Some(reach.clone());

@@ -123,7 +123,7 @@ impl Router {
         if let Some(layer) = track.layers.get_mut(layer)
             && !track.is_muted
         {
-            layer.stream.key_frames.want();
+            layer.stream.key_frames.request();
             self.timers.run_soon();
         }
     }

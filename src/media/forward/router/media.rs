@@ -10,10 +10,10 @@ use crate::event::Event;
 use crate::forward::Wire;
 use crate::forward::router::{Router, describe};
 use crate::forward::track::{FanOutContext, Track};
-use crate::receive::demux::{Binding, Section, Unknown};
+use crate::receive::demux::{Binding, Section, UnboundPacket};
 use crate::receive::nack::Origin;
 use crate::receive::stream::{Arrival, Numbering};
-use crate::rtp::extension::{self, Carried, Identity};
+use crate::rtp::extension::{self, ForwardedExtensions, ReceiveExtensions};
 use crate::rtp::packet::Header;
 use crate::stats::TrackSource;
 
@@ -35,7 +35,7 @@ impl Router {
             Some((profile, elements)) => {
                 extension::read(peer.demux.extensions(), *profile, &packet[elements.clone()])
             }
-            None => (Identity::default(), Carried::default()),
+            None => (ReceiveExtensions::default(), ForwardedExtensions::default()),
         };
         if let (Some(arrivals), Some(sequence)) = (&mut peer.arrivals, identity.twcc) {
             let at = now.saturating_duration_since(self.epoch);
@@ -53,12 +53,12 @@ impl Router {
         &mut self,
         peer_id: PeerId,
         header: &Header,
-        identity: &Identity<'_>,
+        identity: &ReceiveExtensions<'_>,
         packet: &[u8],
     ) -> Result<Binding, Discard> {
         let peer = self.peers.get_mut(&peer_id).ok_or(Discard::UnknownPeer)?;
         let tracks = &self.tracks;
-        let unknown = Unknown {
+        let unknown = UnboundPacket {
             ssrc: header.ssrc,
             payload_type: header.payload_type,
             identity,
@@ -93,7 +93,7 @@ impl Router {
         now: Instant,
         peer_id: PeerId,
         header: &Header,
-        carried: Carried,
+        carried: ForwardedExtensions,
         binding: Binding,
         packet: &[u8],
         wire: &mut W,
@@ -174,7 +174,7 @@ impl Router {
     ) {
         // Audio has one layer.
         const LAYER: usize = 0;
-        for (index, block) in blocks.earlier.iter().enumerate().rev() {
+        for (index, block) in blocks.redundant.iter().enumerate().rev() {
             let sequence = sequence.wrapping_sub(index as u16 + 1);
             let layer = self
                 .tracks
@@ -184,16 +184,16 @@ impl Router {
             let Some((ticks, payload)) = block.filter(|_| is_missing) else {
                 continue;
             };
-            let earlier = Arrival {
+            let redundant = Arrival {
                 numbering: Numbering::Wire(sequence),
                 timestamp: arrival.timestamp.wrapping_sub(ticks),
                 marker: false,
-                carried: Carried::default(),
+                carried: ForwardedExtensions::default(),
                 origin: Origin::Repair,
                 ..*arrival
             };
             // RED recovery is not a response to a NACK, so ignore the RTT sample.
-            let _ = self.accept(now, key, LAYER, &earlier, payload, wire);
+            let _ = self.accept(now, key, LAYER, &redundant, payload, wire);
         }
     }
 

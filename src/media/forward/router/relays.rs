@@ -176,9 +176,9 @@ impl Router {
         for (index, layer) in track.layers.iter_mut().enumerate() {
             let is_asked = (want.key_frames | added) & layers & 1 << index != 0;
             if is_asked && layer.stream.codec.has_key_frames() && !track.is_muted {
-                layer.stream.key_frames.want();
+                layer.stream.key_frames.request();
                 if want.key_frames & IN_HASTE != 0 {
-                    layer.stream.key_frames.hasten();
+                    layer.stream.key_frames.mark_urgent();
                 }
             }
         }
@@ -224,7 +224,7 @@ impl Router {
             let packet = SharedPacket {
                 stored,
                 payload,
-                earlier: None,
+                redundant: None,
                 abs_send_time: [0; 3],
             };
             let media = media_head(now, *reference, index, stream, &packet, true);

@@ -22,7 +22,7 @@ use crate::relay::message::{
     Clock, IN_HASTE, Status, WANTS_MAX, Want, write_nack, write_status, write_wants,
 };
 use crate::rtp::rtcp::{REPORT_BLOCKS_MAX, ReportBlock, Writer};
-use crate::send::congestion::Advice;
+use crate::send::congestion::LayerChange;
 use crate::send::report::REPORT_INTERVAL;
 use crate::stats::TrackSource;
 use crate::tick::{TICK, last_tick};
@@ -161,7 +161,7 @@ impl Router {
                 }
             }
             for layer in &mut track.layers {
-                layer.stream.housekeep(now);
+                layer.stream.update_rates(now);
             }
             track.select(now);
             track.report_wanted(now, &mut self.events);
@@ -485,11 +485,11 @@ impl Router {
             let is_lowered = lowest.is_some();
             let advice = peer
                 .congestion
-                .judge(now, Bitrate(sent), fraction_lost, is_lowered);
+                .evaluate(now, Bitrate(sent), fraction_lost, is_lowered);
             let key = match advice {
-                Advice::Stay => None,
-                Advice::Lower => highest.map(|(_, key)| key),
-                Advice::Raise => lowest.map(|(_, key)| key),
+                LayerChange::Keep => None,
+                LayerChange::Lower => highest.map(|(_, key)| key),
+                LayerChange::Raise => lowest.map(|(_, key)| key),
             };
             let Some(track) = key.and_then(|key| self.tracks.get_mut(key)) else {
                 continue;
@@ -499,7 +499,7 @@ impl Router {
             };
             let current = quality_of(usize::from(subscription.layer()));
             subscription.cap = match advice {
-                Advice::Raise => step_up(subscription.cap),
+                LayerChange::Raise => step_up(subscription.cap),
                 _ => step_down(lower(current, subscription.cap)),
             };
             self.timers.is_urgent = true;
@@ -548,10 +548,10 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<W
         if added & bit != 0 {
             layer.stream.expects_gap = true;
         }
-        let is_hasty = layer.stream.key_frames.is_hasty();
+        let is_urgent = layer.stream.key_frames.is_urgent();
         if layers & bit != 0 && layer.stream.key_frames.take_due(now) {
-            key_frames |= if is_hasty { bit | IN_HASTE } else { bit };
-            inbound.is_urgent |= is_hasty;
+            key_frames |= if is_urgent { bit | IN_HASTE } else { bit };
+            inbound.is_urgent |= is_urgent;
         }
     }
     let is_periodic = now >= inbound.request_at;
@@ -559,7 +559,7 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<W
     if is_waiting && is_periodic {
         // Repeat key frame requests: the upstream node may have lacked the route for the first one.
         for (index, layer) in track.layers.iter().enumerate() {
-            if layers & 1 << index != 0 && layer.stream.key_frames.is_wanted() {
+            if layers & 1 << index != 0 && layer.stream.key_frames.is_pending() {
                 key_frames |= 1 << index | if inbound.is_urgent { IN_HASTE } else { 0 };
             }
         }

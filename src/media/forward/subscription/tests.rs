@@ -7,7 +7,7 @@ use crate::forward::parameters::ExtensionIds;
 use crate::forward::track::REORDER_CLIENT;
 use crate::receive::nack::Origin;
 use crate::receive::stream::{Arrival, Numbering};
-use crate::rtp::extension::Carried;
+use crate::rtp::extension::ForwardedExtensions;
 use crate::rtp::packet::Header;
 
 #[derive(Default)]
@@ -77,7 +77,7 @@ impl Fixture {
             marker: true,
             codec: Codec::Vp8,
             clock_rate: 90_000,
-            carried: Carried::default(),
+            carried: ForwardedExtensions::default(),
             origin: Origin::Unknown,
             arrived: self.now,
         };

@@ -43,7 +43,7 @@ impl Traffic {
         for Layer { stream, .. } in layers {
             self.received_packets += stream.counters.packets;
             self.received_bytes += stream.counters.bytes;
-            self.received_packets_lost += stream.nack.given_up();
+            self.received_packets_lost += stream.nack.unrecovered();
         }
     }
 

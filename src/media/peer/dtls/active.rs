@@ -1,10 +1,9 @@
-//! The node as DTLS client, for clients that wait for a ClientHello (`a=setup:passive`): LiveKit's Go
-//! SDK answers so to an ICE-lite server.
+//! The DTLS client role, used when a client chooses `a=setup:passive`, as LiveKit's Go SDK does.
 //!
-//! Only the DTLS client can repair the loss of the last flight, which is the server's: the server sends
-//! it again when it sees the client's flight again, in records with new numbers (RFC 6347 §4.2.4).
-//! Plain-text records are therefore numbered here, at each sending. `Finished` is encrypted together
-//! with its number, so that rtc-dtls has to make that flight anew.
+//! The DTLS server retransmits its last flight only when it receives the client's flight with new
+//! record numbers (RFC 6347 §4.2.4). Plaintext records are therefore renumbered on each
+//! transmission. The record number of `Finished` is authenticated, so rtc-dtls must rebuild that
+//! flight.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -16,38 +15,38 @@ use rtc_shared::TransportProtocol;
 use super::{Dtls, HANDSHAKE_TIMEOUT, PEER, Phase, record};
 use crate::peer::contain::contain;
 
-/// Repetitions of one flight that rtc-dtls makes before it gives the handshake up. Later ones repeat
-/// its last datagrams.
-const REMADE_MAX: u32 = 7;
+/// Maximum number of times that rtc-dtls rebuilds a flight. Later retransmissions reuse the stored
+/// datagrams.
+const REBUILDS_MAX: u32 = 7;
 
-/// What the node keeps while it is the DTLS client.
+/// Retransmission state for the DTLS client role.
 #[derive(Default)]
 pub(super) struct Active {
-    /// Number of the next plain-text record.
+    /// Sequence number of the next plaintext record.
     next_record: u64,
-    /// How often rtc-dtls has made the present flight again.
-    remade: u32,
+    /// Number of times that rtc-dtls has rebuilt the current flight.
+    rebuilds: u32,
 }
 
 impl Active {
-    /// Numbers the plain-text records of a datagram.
-    fn number(&mut self, datagram: &[u8]) -> Bytes {
+    /// Assigns new sequence numbers to the plaintext records of a datagram.
+    fn renumber(&mut self, datagram: &[u8]) -> Bytes {
         let mut numbered = BytesMut::from(datagram);
         record::renumber(&mut numbered, &mut self.next_record);
         numbered.freeze()
     }
 
-    /// rtc-dtls has made a new flight.
+    /// Renumbers the records of a new flight and resets the rebuild count.
     pub(super) fn begin_flight(&mut self, datagrams: &mut [Bytes]) {
-        self.remade = 0;
+        self.rebuilds = 0;
         for datagram in datagrams {
-            *datagram = self.number(datagram);
+            *datagram = self.renumber(datagram);
         }
     }
 }
 
 impl Dtls {
-    /// Sends the ClientHello, unless a handshake is under way or through.
+    /// Sends the ClientHello, unless a handshake has already started.
     pub(in crate::peer) fn begin(&mut self, now: Instant) {
         if !matches!(self.phase, Phase::Listening) {
             return;
@@ -56,56 +55,56 @@ impl Dtls {
         let config = self.certificate.active_config();
         let begun = contain("dtls", || endpoint.connect(now, PEER, config, None));
         if !matches!(begun, Ok(Ok(()))) {
-            self.fail("the DTLS handshake cannot begin");
+            self.fail("cannot start the DTLS handshake");
             return;
         }
-        let mut sent = take_sent(&mut endpoint);
+        let mut sent = drain_transmits(&mut endpoint);
         let mut active = Active::default();
         active.begin_flight(&mut sent);
         self.active = Some(active);
         self.phase = Phase::Handshaking(Box::new(endpoint));
-        self.give_up = Some(now + HANDSHAKE_TIMEOUT);
+        self.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
         self.flight.begin(now, &sent);
         self.transmits.extend(sent);
     }
 
-    /// The node is the DTLS client of this connection.
+    /// Returns whether the node is the DTLS client.
     pub(in crate::peer) const fn is_active(&self) -> bool {
         self.active.is_some()
     }
 
-    /// A handshake is under way or through: the roles are fixed.
+    /// Returns whether a handshake has started, which fixes the DTLS roles.
     pub(in crate::peer) const fn has_begun(&self) -> bool {
         !matches!(self.phase, Phase::Listening)
     }
 
-    /// Sends a flight again, given as it was sent before.
-    pub(super) fn repeat(&mut self, now: Instant, datagrams: VecDeque<Bytes>) {
+    /// Retransmits a flight. In the DTLS client role, its records get new sequence numbers.
+    pub(super) fn retransmit(&mut self, now: Instant, datagrams: VecDeque<Bytes>) {
         let Some(active) = self.active.as_mut().filter(|_| !datagrams.is_empty()) else {
             self.transmits.extend(datagrams);
             return;
         };
-        let mut again = Vec::from(datagrams);
+        let mut flight = Vec::from(datagrams);
         if let Phase::Handshaking(endpoint) = &mut self.phase
-            && active.remade < REMADE_MAX
+            && active.rebuilds < REBUILDS_MAX
         {
-            active.remade += 1;
-            // Its own timer has always run out by now. An error shows when the next record comes.
+            active.rebuilds += 1;
+            // The library's 1 ms timer has expired by now. Errors surface with the next record.
             let _ = contain("dtls", || endpoint.handle_timeout(PEER, now));
-            let made = take_sent(endpoint);
-            if !made.is_empty() {
-                again = made;
+            let rebuilt = drain_transmits(endpoint);
+            if !rebuilt.is_empty() {
+                flight = rebuilt;
             }
         }
-        for datagram in &again {
-            let datagram = active.number(datagram);
+        for datagram in &flight {
+            let datagram = active.renumber(datagram);
             self.transmits.push_back(datagram);
         }
     }
 }
 
-/// What rtc-dtls wants to send.
-pub(super) fn take_sent(endpoint: &mut Endpoint) -> Vec<Bytes> {
+/// Removes and returns the datagrams that rtc-dtls has queued.
+pub(super) fn drain_transmits(endpoint: &mut Endpoint) -> Vec<Bytes> {
     let transmits = std::iter::from_fn(|| endpoint.poll_transmit());
     transmits
         .map(|transmit| transmit.message.freeze())

@@ -1,6 +1,6 @@
-//! The certificate that a node, or a whole cluster, shows to its clients. Made or loaded at start;
-//! shared by all shards. One certificate for all nodes keeps the fingerprint in a client's
-//! description true when its session moves.
+//! The DTLS certificate, generated or loaded at startup and shared by all shards.
+//!
+//! If all nodes use one certificate, the SDP fingerprint stays valid after a takeover.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,7 +20,7 @@ use crate::peer::srtp::Profile;
 pub struct Fingerprint(pub [u8; 32]);
 
 impl fmt::Display for Fingerprint {
-    /// As in `a=fingerprint:sha-256`: upper-case hexadecimal bytes with colons between.
+    /// Formats as in `a=fingerprint:sha-256`: colon-separated upper-case hexadecimal bytes.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, byte) in self.0.iter().enumerate() {
             let colon = if index == 0 { "" } else { ":" };
@@ -39,7 +39,7 @@ impl fmt::Debug for Fingerprint {
 impl FromStr for Fingerprint {
     type Err = CertificateError;
 
-    /// From the form that `Display` gives; letters of either case.
+    /// Parses colon-separated hexadecimal bytes, ignoring case.
     fn from_str(text: &str) -> Result<Self, CertificateError> {
         let mut bytes = [0; 32];
         let mut parts = text.split(':');
@@ -55,19 +55,19 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// A certificate could not be made or read.
+/// An error from generating or parsing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// Making it failed.
-    #[error("cannot make a certificate: {0}")]
+    /// Certificate generation failed.
+    #[error("cannot generate a certificate: {0}")]
     Generate(String),
     /// The text is not a private key and a certificate in PEM.
     #[error("not a PEM file with a PKCS#8 private key and its certificate: {0}")]
     Pem(String),
     /// The certificate cannot be used for DTLS.
-    #[error("the certificate cannot serve DTLS: {0}")]
+    #[error("the certificate is unusable for DTLS: {0}")]
     Unusable(String),
-    /// A fingerprint is not 32 hexadecimal bytes with colons between.
+    /// A fingerprint is not 32 colon-separated hexadecimal bytes.
     #[error("not a SHA-256 fingerprint")]
     Fingerprint,
 }
@@ -77,16 +77,17 @@ pub struct Certificate {
     inner: rtc_dtls::crypto::Certificate,
     provider: Arc<dyn RTCCryptoProvider>,
     fingerprint: Fingerprint,
-    /// Prepared for each SRTP profile, because a handshake must not choose between two.
+    /// One configuration per SRTP profile, so that the node selects the profile instead of
+    /// rtc-dtls.
     gcm: Arc<HandshakeConfig>,
     cm: Arc<HandshakeConfig>,
     data_only: Arc<HandshakeConfig>,
-    /// For handshakes that the node begins.
+    /// Configuration for the DTLS client role.
     active: Arc<HandshakeConfig>,
 }
 
 impl Certificate {
-    /// Makes a new one, signed by itself.
+    /// Generates a self-signed certificate.
     ///
     /// # Errors
     /// [`CertificateError::Generate`].
@@ -98,11 +99,11 @@ impl Certificate {
         Self::prepare(inner, provider)
     }
 
-    /// Reads a PEM text with one private key (PKCS#8) and one certificate, in any order.
+    /// Parses PEM text with one PKCS#8 private key and one certificate, in any order.
     ///
     /// # Errors
-    /// [`CertificateError::Pem`] if it is not that, [`CertificateError::Unusable`] if the key is
-    /// another's.
+    /// [`CertificateError::Pem`] for invalid text. [`CertificateError::Unusable`] if the key does
+    /// not match the certificate.
     pub fn from_pem(pem: &str) -> Result<Self, CertificateError> {
         let block = |label: &str| {
             let (begin, end) = (
@@ -116,7 +117,7 @@ impl Certificate {
         let missing = |label: &str| CertificateError::Pem(format!("no {label}"));
         let key = block("PRIVATE KEY").ok_or_else(|| missing("PRIVATE KEY"))?;
         let certificate = block("CERTIFICATE").ok_or_else(|| missing("CERTIFICATE"))?;
-        // The library wants the key first and writes its label in its own way.
+        // rtc-dtls expects the key first, with the label `PRIVATE_KEY`.
         let text = format!(
             "-----BEGIN PRIVATE_KEY-----{key}-----END PRIVATE_KEY-----\n\
              -----BEGIN CERTIFICATE-----{certificate}-----END CERTIFICATE-----\n"
@@ -124,12 +125,12 @@ impl Certificate {
         let provider: Arc<dyn RTCCryptoProvider> = Arc::new(AwsLcRsProvider::new());
         let inner = rtc_dtls::crypto::Certificate::from_pem(&text, provider.crypto())
             .map_err(|error| CertificateError::Pem(error.to_string()))?;
-        // A certificate holds its public key as it is, whatever stands around it.
+        // The DER encoding contains the raw public key, so a substring search suffices.
         let key = inner.private_key.signing_key.public_key().bytes;
         let der = inner.certificate.first().map(|der| der.as_ref());
         if !der.is_some_and(|der| der.windows(key.len()).any(|part| part == key)) {
             return Err(CertificateError::Unusable(
-                "the private key is not the certificate's".to_owned(),
+                "the private key does not match the certificate".to_owned(),
             ));
         }
         Self::prepare(inner, provider)
@@ -145,7 +146,7 @@ impl Certificate {
         Ok(text.replace("PRIVATE_KEY", "PRIVATE KEY"))
     }
 
-    /// Its fingerprint, for descriptions.
+    /// Returns the fingerprint for `a=fingerprint`.
     #[must_use]
     pub const fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
@@ -155,7 +156,7 @@ impl Certificate {
         self.provider.clone()
     }
 
-    /// The handshake's configuration for one profile, or for none.
+    /// Returns the server handshake configuration for an SRTP profile, or for data channels only.
     pub(super) fn config_for(&self, profile: Option<Profile>) -> Arc<HandshakeConfig> {
         match profile {
             Some(Profile::Aes128Gcm) => self.gcm.clone(),
@@ -164,7 +165,7 @@ impl Certificate {
         }
     }
 
-    /// The configuration of a handshake that the node begins.
+    /// Returns the handshake configuration for the DTLS client role.
     pub(super) fn active_config(&self) -> Arc<HandshakeConfig> {
         self.active.clone()
     }
@@ -191,9 +192,9 @@ impl Certificate {
                 // Trust comes from the fingerprint, compared after the handshake.
                 .with_insecure_skip_verify(true)
                 .with_extended_master_secret(ExtendedMasterSecretType::Require)
-                // Every client proves its certificate by fingerprint, and looks for no name.
+                // The name is arbitrary, because WebRTC authenticates by fingerprint.
                 .with_server_name("flotilla".to_owned())
-                // When to send again is decided outside of the library.
+                // `Flight` schedules retransmissions, so the library's timer must always be due.
                 .with_flight_interval(Duration::from_millis(1))
                 .build(is_active, None)
                 .map(Arc::new)
@@ -234,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pem_keeps_key_and_fingerprint() {
+    fn pem_round_trip_preserves_key_and_fingerprint() {
         let certificate = Certificate::generate().expect("generates");
         let pem = certificate.to_pem().expect("exports");
         assert!(pem.contains("BEGIN PRIVATE KEY"));
@@ -242,17 +243,22 @@ mod tests {
         assert_eq!(read.fingerprint(), certificate.fingerprint());
         assert_eq!(read.to_pem().expect("exports"), pem);
 
-        let at = pem.find("-----BEGIN CERTIFICATE").expect("there");
+        let at = pem
+            .find("-----BEGIN CERTIFICATE")
+            .expect("has a certificate");
         let swapped = format!("{}{}", &pem[at..], &pem[..at]);
         let read = Certificate::from_pem(&swapped).expect("reads");
         assert_eq!(read.fingerprint(), certificate.fingerprint());
     }
 
     #[test]
-    fn a_key_of_another_certificate_is_refused() {
+    fn mismatched_private_key_is_rejected() {
         let pem = || Certificate::generate().and_then(|c| c.to_pem());
         let (one, two) = (pem().expect("generates"), pem().expect("generates"));
-        let at = |pem: &str| pem.find("-----BEGIN CERTIFICATE").expect("there");
+        let at = |pem: &str| {
+            pem.find("-----BEGIN CERTIFICATE")
+                .expect("has a certificate")
+        };
         let mixed = format!("{}{}", &one[..at(&one)], &two[at(&two)..]);
         let read = Certificate::from_pem(&mixed);
         assert!(
@@ -280,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn fingerprint_text_goes_both_ways() {
+    fn fingerprint_text_round_trips() {
         let fingerprint = Certificate::generate().expect("generates").fingerprint();
         let text = fingerprint.to_string();
         assert_eq!(text.len(), 95);

@@ -1,41 +1,40 @@
-//! The current flight of handshake messages, with a timer of our own (RFC 6347 §4.2.4).
+//! The retransmission timer for the current flight of handshake messages (RFC 6347 §4.2.4).
 //!
-//! The datagrams are repeated byte by byte. A client that has them drops them by their record
-//! numbers and is not led to believe that something new arrived.
+//! Datagrams are retransmitted unchanged, so a client that already has them drops them as replays.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-/// First wait of ours; doubles with each repetition. Shorter repairs a loss sooner and, on paths
-/// slower than it, sends flights that were not lost.
+/// Initial retransmission timeout, which doubles on each expiry. A lower value recovers sooner, but
+/// causes spurious retransmissions on slow paths.
 pub(super) const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Longest wait.
+/// Maximum retransmission timeout.
 const INTERVAL_MAX: Duration = Duration::from_millis(800);
-/// Shortest time between two repetitions that the client asks for by repeating itself.
-const REPEAT_MIN: Duration = Duration::from_millis(20);
-/// Repetitions of one flight.
-const REPEATS_MAX: u32 = 50;
-/// Repetitions of the last flight that the client did not ask for. They spare it a wait of its own
-/// when the flight is lost; its first data ends them.
-const UNASKED_MAX: u32 = 3;
-/// Datagrams of one flight; ours have two or three.
+/// Minimum time between retransmissions triggered by the client's own retransmissions.
+const RETRANSMIT_GAP_MIN: Duration = Duration::from_millis(20);
+/// Maximum retransmissions per flight.
+const RETRANSMITS_MAX: u32 = 50;
+/// Maximum timer-driven retransmissions of the last flight. They save the client a timeout if it
+/// was lost, and stop when application data arrives.
+const LAST_FLIGHT_RETRANSMITS_MAX: u32 = 3;
+/// Maximum datagrams per flight. The node's flights have two or three.
 const DATAGRAMS_MAX: usize = 16;
 
-/// A flight under way.
+/// The last flight sent, with its retransmission timer.
 pub(super) struct Flight {
     interval_min: Duration,
     datagrams: Vec<Bytes>,
     sent: Option<Instant>,
     due: Option<Instant>,
     interval: Duration,
-    repeats: u32,
+    retransmits: u32,
     is_last: bool,
 }
 
 impl Flight {
-    /// No flight yet; the first repetition of each comes after `interval_min`.
+    /// Creates an idle timer whose initial timeout is `interval_min`.
     pub(super) const fn new(interval_min: Duration) -> Self {
         Self {
             interval_min,
@@ -43,12 +42,12 @@ impl Flight {
             sent: None,
             due: None,
             interval: Duration::ZERO,
-            repeats: 0,
+            retransmits: 0,
             is_last: false,
         }
     }
 
-    /// A new flight was sent; the handshake moved on.
+    /// Stores a newly sent flight and restarts the timer.
     pub(super) fn begin(&mut self, now: Instant, datagrams: &[Bytes]) {
         self.datagrams.clear();
         self.datagrams
@@ -56,15 +55,15 @@ impl Flight {
         self.interval = self.interval_min;
         self.sent = Some(now);
         self.due = Some(now + self.interval);
-        self.repeats = 0;
+        self.retransmits = 0;
     }
 
-    /// The flight just begun is the last one.
+    /// Marks the current flight as the last of the handshake.
     pub(super) const fn mark_last(&mut self) {
         self.is_last = true;
     }
 
-    /// The other side has all it needs.
+    /// Discards the flight and stops retransmitting.
     pub(super) fn end(&mut self) {
         *self = Self::new(self.interval_min);
     }
@@ -73,7 +72,7 @@ impl Flight {
         self.due
     }
 
-    /// Sends the flight again if it is time.
+    /// Retransmits the flight if the timer has expired.
     pub(super) fn handle_timeout(&mut self, now: Instant, transmits: &mut VecDeque<Bytes>) {
         if self.due.is_some_and(|due| now >= due) {
             self.interval = (self.interval * 2).min(INTERVAL_MAX);
@@ -81,25 +80,26 @@ impl Flight {
         }
     }
 
-    /// Sends the flight again because the client repeated its own: it lacks ours.
-    pub(super) fn resend_for_repeat(&mut self, now: Instant, transmits: &mut VecDeque<Bytes>) {
+    /// Retransmits the flight after the client retransmitted its own, which implies that ours was
+    /// lost.
+    pub(super) fn handle_peer_retransmit(&mut self, now: Instant, transmits: &mut VecDeque<Bytes>) {
         if self
             .sent
-            .is_some_and(|sent| now.saturating_duration_since(sent) >= REPEAT_MIN)
+            .is_some_and(|sent| now.saturating_duration_since(sent) >= RETRANSMIT_GAP_MIN)
         {
             self.resend(now, transmits);
         }
     }
 
     fn resend(&mut self, now: Instant, transmits: &mut VecDeque<Bytes>) {
-        self.repeats += 1;
-        if self.repeats > REPEATS_MAX {
+        self.retransmits += 1;
+        if self.retransmits > RETRANSMITS_MAX {
             self.due = None;
             return;
         }
         transmits.extend(self.datagrams.iter().cloned());
         self.sent = Some(now);
-        let again = !self.is_last || self.repeats < UNASKED_MAX;
+        let again = !self.is_last || self.retransmits < LAST_FLIGHT_RETRANSMITS_MAX;
         self.due = again.then(|| now + self.interval);
     }
 }
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn repeats_with_growing_waits_until_it_ends() {
+    fn flight_is_retransmitted_with_exponential_backoff() {
         let start = crate::test_epoch();
         let mut flight = Flight::new(INTERVAL_MIN);
         let mut out = VecDeque::new();
@@ -130,21 +130,21 @@ mod tests {
         assert_eq!(out.len(), 12);
         flight.end();
         assert_eq!(flight.deadline(), None);
-        flight.resend_for_repeat(now + ms(500), &mut out);
+        flight.handle_peer_retransmit(now + ms(500), &mut out);
         assert_eq!(out.len(), 12);
     }
 
     #[test]
-    fn repetition_on_demand_is_bounded() {
+    fn peer_triggered_retransmissions_are_bounded() {
         let start = crate::test_epoch();
         let mut flight = Flight::new(INTERVAL_MIN);
         let mut out = VecDeque::new();
         flight.begin(start, &[Bytes::from_static(b"a")]);
-        flight.resend_for_repeat(start + ms(5), &mut out);
+        flight.handle_peer_retransmit(start + ms(5), &mut out);
         assert!(out.is_empty());
         for step in 1..1000_u64 {
-            flight.resend_for_repeat(start + ms(20 * step), &mut out);
+            flight.handle_peer_retransmit(start + ms(20 * step), &mut out);
         }
-        assert_eq!(out.len(), REPEATS_MAX as usize);
+        assert_eq!(out.len(), RETRANSMITS_MAX as usize);
     }
 }

@@ -1,4 +1,4 @@
-//! The SRTP profiles that a ClientHello offers (RFC 5764 §4.1.1), and no more of it.
+//! Extracts the offered SRTP profiles from a ClientHello (RFC 5764 §4.1.1).
 
 use crate::peer::srtp::Profile;
 
@@ -6,7 +6,7 @@ use crate::peer::srtp::Profile;
 const CLIENT_HELLO: u8 = 1;
 /// Extension type of `use_srtp`.
 const USE_SRTP: u16 = 14;
-/// Extensions looked at.
+/// Maximum number of extensions parsed.
 const EXTENSIONS_MAX: usize = 64;
 
 /// IANA's number of a profile.
@@ -22,8 +22,8 @@ pub(super) fn is_client_hello(payload: &[u8]) -> bool {
     payload.first() == Some(&CLIENT_HELLO)
 }
 
-/// Numbers of the offered profiles, none if the client does not want SRTP. `None` if the handshake
-/// message, given with its header, is no ClientHello.
+/// Returns the offered SRTP profile numbers, which may be empty. `message` includes its handshake
+/// header. Returns `None` if it is not a valid ClientHello.
 pub(super) fn srtp_profiles(message: &[u8]) -> Option<Vec<u16>> {
     let (header, mut body) = message.split_at_checked(12)?;
     if !is_client_hello(header) {
@@ -64,7 +64,7 @@ fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
     Some(front)
 }
 
-/// Takes what a length of `width` bytes stands before.
+/// Consumes a field with a length prefix of `width` bytes.
 fn take_prefixed<'a>(rest: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
     let len = take(rest, width)?
         .iter()

@@ -1,5 +1,5 @@
-//! DTLS records as they come in: split, checked, and handshake messages put together from their
-//! fragments in order (RFC 6347 §4.1, §4.2.2-4.2.3).
+//! Splits and validates incoming DTLS records, and reassembles fragmented handshake messages in
+//! order (RFC 6347 §4.1, §4.2.2-4.2.3).
 
 use std::collections::VecDeque;
 
@@ -9,25 +9,25 @@ use crate::discard::Discard;
 const HEADER_LEN: usize = 13;
 /// Bytes of a handshake header.
 const HANDSHAKE_HEADER_LEN: usize = 12;
-/// Longest handshake message; certificate chains have a few kB.
+/// Maximum handshake message length in bytes. Certificate chains have a few kB.
 const MESSAGE_LEN_MAX: usize = 32 * 1024;
-/// Handshake messages that may arrive ahead of the one that is next.
+/// Size of the reordering window for handshake messages.
 const AHEAD_MAX: usize = 8;
-/// Pieces that one message may be known in at a time.
-const PIECES_MAX: usize = 64;
-/// Records in one datagram.
+/// Maximum number of disjoint received ranges per message.
+const RANGES_MAX: usize = 64;
+/// Maximum number of records per datagram.
 const RECORDS_MAX: usize = 32;
 
-/// What a record carries.
+/// The content type of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Content {
+pub(super) enum ContentType {
     ChangeCipherSpec,
     Alert,
     Handshake,
     ApplicationData,
 }
 
-impl Content {
+impl ContentType {
     const fn of(number: u8) -> Option<Self> {
         Some(match number {
             20 => Self::ChangeCipherSpec,
@@ -51,14 +51,14 @@ impl Content {
 /// A record within a datagram.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
-    pub(super) content: Content,
+    pub(super) content: ContentType,
     pub(super) epoch: u16,
     /// Header and payload.
     pub(super) bytes: &'a [u8],
     pub(super) payload: &'a [u8],
 }
 
-/// The records of a datagram, up to the first that is broken: what follows it cannot be found.
+/// Iterates over the records of a datagram. Ends after the first malformed record.
 pub(super) fn split(datagram: &[u8]) -> impl Iterator<Item = Result<Record<'_>, Discard>> {
     let mut rest = datagram;
     let mut left = RECORDS_MAX;
@@ -93,7 +93,7 @@ fn split_first(datagram: &[u8]) -> Option<(Record<'_>, &[u8])> {
     let len = usize::from(u16::from_be_bytes([l0, l1]));
     let (bytes, after) = datagram.split_at_checked(HEADER_LEN + len)?;
     let record = Record {
-        content: Content::of(content)?,
+        content: ContentType::of(content)?,
         epoch: u16::from_be_bytes([e0, e1]),
         bytes,
         payload: bytes
@@ -103,8 +103,8 @@ fn split_first(datagram: &[u8]) -> Option<(Record<'_>, &[u8])> {
     Some((record, after))
 }
 
-/// Writes a plain-text record. `payload` is at most [`MESSAGE_LEN_MAX`] and a header long.
-pub(super) fn write(content: Content, number: u64, payload: &[u8]) -> Vec<u8> {
+/// Encodes a plaintext record. `payload` is at most [`MESSAGE_LEN_MAX`] plus a handshake header.
+pub(super) fn write(content: ContentType, number: u64, payload: &[u8]) -> Vec<u8> {
     let mut record = Vec::with_capacity(HEADER_LEN + payload.len());
     record.extend_from_slice(&[content.number(), 0xfe, 0xfd, 0, 0]);
     record.extend_from_slice(&number.to_be_bytes()[2..]);
@@ -113,7 +113,7 @@ pub(super) fn write(content: Content, number: u64, payload: &[u8]) -> Vec<u8> {
     record
 }
 
-/// Gives the plain-text records of a datagram of ours the next numbers. Nothing signs these.
+/// Renumbers the plaintext records of an outgoing datagram. Their numbers are not authenticated.
 pub(super) fn renumber(datagram: &mut [u8], next: &mut u64) {
     let mut rest = datagram;
     while let Some(header) = rest.first_chunk_mut::<HEADER_LEN>() {
@@ -126,25 +126,25 @@ pub(super) fn renumber(datagram: &mut [u8], next: &mut u64) {
     }
 }
 
-/// Puts handshake messages together.
+/// Reassembles handshake messages from fragments.
 #[derive(Default)]
 pub(super) struct Reassembly {
     /// Number of the message at the front of `messages`.
     next: u16,
-    messages: VecDeque<Option<Partial>>,
+    messages: VecDeque<Option<PartialMessage>>,
 }
 
-/// A message of which some is known.
-struct Partial {
+/// A partly received handshake message.
+struct PartialMessage {
     kind: u8,
     bytes: Vec<u8>,
-    /// Known parts, apart from each other and in order.
-    known: Vec<(usize, usize)>,
+    /// Received byte ranges, disjoint and sorted.
+    received: Vec<(usize, usize)>,
 }
 
 impl Reassembly {
-    /// Takes the fragments of a handshake record; true if one is of a message already popped: the
-    /// sender repeats itself.
+    /// Adds the fragments of a handshake record. Returns true if one retransmits a message that was
+    /// already popped.
     pub(super) fn push(&mut self, mut payload: &[u8]) -> Result<bool, Discard> {
         let mut repeated = false;
         while !payload.is_empty() {
@@ -187,10 +187,10 @@ impl Reassembly {
         while self.messages.len() <= ahead {
             self.messages.push_back(None);
         }
-        let message = self.messages[ahead].get_or_insert_with(|| Partial {
+        let message = self.messages[ahead].get_or_insert_with(|| PartialMessage {
             kind,
             bytes: vec![0; total],
-            known: Vec::new(),
+            received: Vec::new(),
         });
         if message.kind != kind || message.bytes.len() != total {
             return Err(Discard::Malformed);
@@ -221,31 +221,31 @@ impl Reassembly {
     }
 }
 
-impl Partial {
+impl PartialMessage {
     fn add(&mut self, start: usize, fragment: &[u8]) -> Result<(), Discard> {
         let end = start + fragment.len();
-        let place = self.bytes.get_mut(start..end).ok_or(Discard::Malformed)?;
-        place.copy_from_slice(fragment);
+        let target = self.bytes.get_mut(start..end).ok_or(Discard::Malformed)?;
+        target.copy_from_slice(fragment);
 
         let at = self
-            .known
+            .received
             .partition_point(|(_, known_end)| *known_end < start);
         let (mut from, mut to) = (start, end);
-        while let Some(&(known_start, known_end)) = self.known.get(at)
+        while let Some(&(known_start, known_end)) = self.received.get(at)
             && known_start <= to
         {
             (from, to) = (from.min(known_start), to.max(known_end));
-            self.known.remove(at);
+            self.received.remove(at);
         }
-        if self.known.len() >= PIECES_MAX {
+        if self.received.len() >= RANGES_MAX {
             return Err(Discard::LimitReached);
         }
-        self.known.insert(at, (from, to));
+        self.received.insert(at, (from, to));
         Ok(())
     }
 
     fn is_complete(&self) -> bool {
-        matches!(self.known.as_slice(), [(0, end)] if *end == self.bytes.len())
+        matches!(self.received.as_slice(), [(0, end)] if *end == self.bytes.len())
     }
 }
 
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_in_any_order_become_messages_in_order() {
+    fn reordered_fragments_are_reassembled_in_order() {
         let mut reassembly = Reassembly::default();
         assert_eq!(reassembly.push(&fragment(1, 2, 0, b"xy")), Ok(false));
         assert_eq!(reassembly.pop(), None);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_or_excessive_fragments_are_rejected() {
         let mut reassembly = Reassembly::default();
         for (payload, reason) in [
             (vec![1, 0, 0], Discard::Malformed),
@@ -320,18 +320,18 @@ mod tests {
 
     #[test]
     fn records_are_split_and_checked() {
-        let mut datagram = write(Content::Handshake, 1, b"abc");
-        datagram.extend(write(Content::ApplicationData, 2, b"d"));
+        let mut datagram = write(ContentType::Handshake, 1, b"abc");
+        datagram.extend(write(ContentType::ApplicationData, 2, b"d"));
         datagram.extend([0; 5]);
         let records: Vec<_> = split(&datagram).collect();
         assert_eq!(records.len(), 3);
         assert!(
-            matches!(&records[0], Ok(r) if r.content == Content::Handshake && r.payload == b"abc")
+            matches!(&records[0], Ok(r) if r.content == ContentType::Handshake && r.payload == b"abc")
         );
         assert!(
-            matches!(&records[1], Ok(r) if r.content == Content::ApplicationData && r.epoch == 0)
+            matches!(&records[1], Ok(r) if r.content == ContentType::ApplicationData && r.epoch == 0)
         );
         assert!(matches!(&records[2], Err(Discard::Malformed)));
-        assert!(split(&write(Content::Alert, 1, b"")).all(|record| record.is_err()));
+        assert!(split(&write(ContentType::Alert, 1, b"")).all(|record| record.is_err()));
     }
 }

@@ -1,8 +1,8 @@
-//! An established DTLS session as another node needs it to continue, about 200 bytes.
+//! A snapshot of an established DTLS session for takeover, about 200 bytes.
 //!
-//! rtc-dtls exports its state in a format of its own (rkyv), whose sequence number has no setter and
-//! which holds the client's whole certificate. It is taken apart here into what matters and put
-//! together again; the mirrored structure is checked against the library by a test.
+//! rtc-dtls exports its state with rkyv. That state includes the client's whole certificate and has
+//! no setter for the sequence number. This module therefore mirrors the structure and keeps only
+//! the needed fields. A test checks the mirror against the library.
 
 use minicbor::{Decode, Encode};
 use rkyv::rancor;
@@ -12,11 +12,11 @@ use super::Fingerprint;
 
 /// Record numbers have 48 bits (RFC 6347 §4.1).
 const SEQUENCE_MAX: u64 = (1 << 48) - 1;
-/// The epoch of the keys that a handshake agrees on; there is no second one.
+/// The DTLS epoch after the handshake. Renegotiation is not supported.
 const EPOCH: u16 = 1;
 
-/// An established session that can continue elsewhere. It holds the master secret: never to be
-/// written in the clear.
+/// The state needed to restore a DTLS session. It holds the master secret, so it must be encrypted
+/// before it is stored or sent.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct DtlsSnapshot {
@@ -54,7 +54,7 @@ impl std::fmt::Debug for DtlsSnapshot {
     }
 }
 
-/// The library's structure: same fields, same order.
+/// Mirror of the state that rtc-dtls serializes, with the same fields in the same order.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct LibraryState {
     local_epoch: u16,
@@ -77,7 +77,7 @@ impl Drop for LibraryState {
 }
 
 impl DtlsSnapshot {
-    /// From what the library exports of an established connection.
+    /// Parses the state that rtc-dtls exports for an established connection.
     pub(super) fn read(exported: &[u8], client: Fingerprint) -> Option<Self> {
         let mut aligned = rkyv::util::AlignedVec::<16>::with_capacity(exported.len());
         aligned.extend_from_slice(exported);
@@ -103,7 +103,7 @@ impl DtlsSnapshot {
         })
     }
 
-    /// What the library imports. `None`: no record number is left.
+    /// Encodes the state for rtc-dtls to import. Returns `None` if record numbers are exhausted.
     pub(super) fn write(&self) -> Option<rkyv::util::AlignedVec<16>> {
         if self.sequence >= SEQUENCE_MAX {
             return None;
@@ -131,12 +131,12 @@ impl DtlsSnapshot {
         Some(bytes)
     }
 
-    /// The node is the DTLS client.
+    /// Returns whether the node is the DTLS client.
     pub(in crate::peer) const fn is_active(&self) -> bool {
         self.is_active
     }
 
-    /// The client's certificate.
+    /// Returns the fingerprint of the client's certificate.
     pub(in crate::peer) fn client(&self) -> Fingerprint {
         Fingerprint(self.client)
     }
@@ -146,20 +146,20 @@ impl DtlsSnapshot {
         self.sequence
     }
 
-    /// The same session when its next record has this number.
+    /// Returns a copy whose next record number is `sequence`.
     pub(super) fn at(&self, sequence: u64) -> Self {
         let mut this = self.clone();
         this.sequence = sequence;
         this
     }
 
-    /// Leaves out record numbers that the former home may have used.
+    /// Skips record numbers that the previous home may have used.
     pub(super) fn skip(&self, records: u32) -> Self {
         self.at(self.sequence.saturating_add(u64::from(records)))
     }
 }
 
-/// Number after the highest of the encrypted records in a datagram of ours.
+/// Returns the highest encrypted record number in an outgoing datagram, plus one.
 pub(super) fn sequence_after(datagram: &[u8]) -> Option<u64> {
     const HEADER_LEN: usize = 13;
     let mut rest = datagram;

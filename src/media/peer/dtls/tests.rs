@@ -1,5 +1,5 @@
-//! Handshakes with a client made from rtc-dtls, in either role, over a network that loses datagrams,
-//! on a virtual clock. The client repeats its flights as browsers do.
+//! DTLS handshakes against an rtc-dtls client in either role, over a lossy network with virtual
+//! time. The client retransmits flights as browsers do.
 
 use proptest::prelude::*;
 use rand::{Rng, SeedableRng};
@@ -11,7 +11,7 @@ use rtc_dtls::config::{ClientAuthType, ConfigBuilder, ExtendedMasterSecretType, 
 use super::*;
 
 const BOTH: [SrtpProtectionProfile; 2] = [
-    // The order of Chromium.
+    // Chromium's order of preference.
     SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80,
     SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm,
 ];
@@ -38,7 +38,7 @@ impl Client {
         this
     }
 
-    /// A client that waits for one.
+    /// Creates a client that waits for the node's ClientHello.
     pub(crate) fn passive(profiles: &[SrtpProtectionProfile], mtu: usize) -> Self {
         let (config, fingerprint) = Self::config(profiles, mtu, false);
         let endpoint = Endpoint::new(PEER, TransportProtocol::UDP, Some(config));
@@ -50,7 +50,7 @@ impl Client {
         mtu: usize,
         is_active: bool,
     ) -> (Arc<HandshakeConfig>, Fingerprint) {
-        // One certificate for all: making one takes longer than a handshake.
+        // Share one certificate, because generating it takes longer than a handshake.
         thread_local! {
             static CERTIFICATE: rtc_dtls::crypto::Certificate =
                 rtc_dtls::crypto::Certificate::generate_self_signed(
@@ -79,7 +79,7 @@ impl Client {
     fn with(endpoint: Endpoint, fingerprint: Fingerprint) -> Self {
         Self {
             endpoint,
-            // What libwebrtc starts with.
+            // libwebrtc's initial retransmission timeout.
             flight: Flight::new(Duration::from_millis(50)),
             out: VecDeque::new(),
             data: VecDeque::new(),
@@ -145,7 +145,7 @@ fn server(now: Instant, client: &Client) -> Dtls {
     server
 }
 
-/// Two ends and what is between them.
+/// A client and a server joined by a simulated network.
 struct Net {
     now: Instant,
     client: Client,
@@ -153,10 +153,10 @@ struct Net {
     delay: Duration,
     loss: f64,
     rng: ChaCha8Rng,
-    /// When, whether to the server, what; in order of time because the delay is the same for all.
+    /// Datagrams in flight, in delivery order: arrival time, whether to the server, and bytes.
     wire: VecDeque<(Instant, bool, Bytes)>,
     events: Vec<DtlsEvent>,
-    /// Every datagram to the server.
+    /// All datagrams delivered to the server.
     seen: Vec<Bytes>,
 }
 
@@ -192,7 +192,7 @@ impl Net {
         }
     }
 
-    /// Goes on to the next thing that happens, false if nothing will.
+    /// Advances to the next delivery or timer. Returns false if there is none.
     fn step(&mut self) -> bool {
         self.flush();
         let next = self.wire.front().map(|(at, ..)| *at);
@@ -218,7 +218,7 @@ impl Net {
         true
     }
 
-    /// Steps until both ends are connected; the time it took.
+    /// Steps until both ends are connected. Returns the elapsed time.
     fn connect(&mut self) -> Option<Duration> {
         let start = self.now;
         while !(self.client.connected && self.server.is_connected()) {
@@ -253,7 +253,7 @@ fn connected(profiles: &[SrtpProtectionProfile], mtu: usize) -> Net {
     net
 }
 
-/// Every handshake completes within its bound.
+/// Checks the 99th percentile of handshake time at each loss rate.
 #[test]
 fn every_handshake_survives_loss() {
     for (percent, p99_max) in [(0, 150), (5, 450), (10, 700), (20, 1000)] {
@@ -280,8 +280,8 @@ fn every_handshake_survives_loss() {
     }
 }
 
-/// The node begins, with a client that waits.
-fn begun(now: Instant, mtu: usize, loss: f64, seed: u64) -> Net {
+/// Starts a handshake in which the node is the DTLS client.
+fn start_active(now: Instant, mtu: usize, loss: f64, seed: u64) -> Net {
     let client = Client::passive(&BOTH, mtu);
     let mut server = server(now, &client);
     server.begin(now);
@@ -290,12 +290,12 @@ fn begun(now: Instant, mtu: usize, loss: f64, seed: u64) -> Net {
 }
 
 #[test]
-fn handshakes_that_the_node_begins_survive_loss() {
+fn active_handshake_survives_loss() {
     for (percent, p95_max) in [(0, 150), (5, 700), (20, 3000)] {
         let mut times = Vec::new();
         for seed in 0..200 {
             let mtu = if seed % 2 == 0 { 1200 } else { 300 };
-            let mut net = begun(crate::test_epoch(), mtu, f64::from(percent) / 100.0, seed);
+            let mut net = start_active(crate::test_epoch(), mtu, f64::from(percent) / 100.0, seed);
             times.push(
                 net.connect()
                     .unwrap_or_else(|| panic!("{percent} % loss, seed {seed}")),
@@ -307,11 +307,11 @@ fn handshakes_that_the_node_begins_survive_loss() {
 }
 
 #[test]
-fn a_handshake_that_the_node_begins_gives_both_ends_the_same_keys() {
-    let mut net = begun(crate::test_epoch(), 1200, 0.0, 1);
+fn active_handshake_derives_matching_srtp_keys() {
+    let mut net = start_active(crate::test_epoch(), 1200, 0.0, 1);
     net.connect().expect("connects");
     let client = net.client.endpoint.get_connection_state(PEER);
-    let client = client.expect("there");
+    let client = client.expect("connected");
     assert_eq!(
         client.srtp_protection_profile(),
         SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm
@@ -320,21 +320,21 @@ fn a_handshake_that_the_node_begins_gives_both_ends_the_same_keys() {
     let material = client
         .export_keying_material(EXPORTER_LABEL, &[], profile.material_len())
         .expect("exports");
-    let (mut theirs, mut opens) =
+    let (mut theirs, mut their_receiver) =
         srtp::server_ends(profile, material.as_ref()).expect("length is right");
-    let (mut ours, mut receiver) = net.server.srtp().expect("there");
+    let (mut ours, mut receiver) = net.server.srtp().expect("connected");
     let mut packet = [0x80, 96, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 5, 5, 5, 5].to_vec();
     packet.resize(16 + srtp::RTP_OVERHEAD_MAX, 0);
     let mut back = packet.clone();
     assert!(ours.protect_rtp(&mut packet, 16).is_some());
-    assert_eq!(opens.unprotect_rtp(&mut packet), Ok(16));
+    assert_eq!(their_receiver.unprotect_rtp(&mut packet), Ok(16));
     assert!(theirs.protect_rtp(&mut back, 16).is_some());
     assert_eq!(receiver.unprotect_rtp(&mut back), Ok(16));
 }
 
 #[test]
-fn a_session_that_the_node_began_continues_on_another() {
-    let mut net = begun(crate::test_epoch(), 1200, 0.0, 1);
+fn active_session_is_restored_on_another_node() {
+    let mut net = start_active(crate::test_epoch(), 1200, 0.0, 1);
     net.connect().expect("connects");
     net.server.send(net.now, b"before").expect("connected");
     let snapshot = net.server.export().expect("connected");
@@ -359,9 +359,9 @@ fn a_session_that_the_node_began_continues_on_another() {
 }
 
 #[test]
-fn a_client_hello_of_a_client_that_said_it_would_wait_is_refused() {
+fn client_hello_from_passive_client_is_rejected() {
     let now = crate::test_epoch();
-    let mut net = begun(now, 1200, 0.0, 1);
+    let mut net = start_active(now, 1200, 0.0, 1);
     let hello = Client::new(now, &BOTH, 1200)
         .out
         .pop_front()
@@ -372,7 +372,7 @@ fn a_client_hello_of_a_client_that_said_it_would_wait_is_refused() {
 }
 
 #[test]
-fn the_server_picks_the_cheapest_profile() {
+fn server_prefers_the_gcm_srtp_profile() {
     for (offered, profile) in [
         (&BOTH[..], Some(Profile::Aes128Gcm)),
         (&BOTH[..1], Some(Profile::Aes128CmSha1_80)),
@@ -384,7 +384,7 @@ fn the_server_picks_the_cheapest_profile() {
             .client
             .endpoint
             .get_connection_state(PEER)
-            .expect("there");
+            .expect("connected");
         let number = profile.map(hello::profile_number);
         let agreed = state.srtp_protection_profile();
         assert_eq!(Some(agreed as u16).filter(|_| profile.is_some()), number);
@@ -398,7 +398,7 @@ fn the_server_picks_the_cheapest_profile() {
             .expect("exports");
         let (mut sender, _) =
             srtp::server_ends(profile, material.as_ref()).expect("length is right");
-        let (mut ours, _) = net.server.srtp().expect("there");
+        let (mut ours, _) = net.server.srtp().expect("connected");
         let mut packet = [0x80, 96, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 5, 5, 5, 5].to_vec();
         packet.resize(16 + srtp::RTP_OVERHEAD_MAX, 0);
         let mut same = packet.clone();
@@ -409,7 +409,7 @@ fn the_server_picks_the_cheapest_profile() {
 }
 
 #[test]
-fn fragmented_messages_are_put_together() {
+fn fragmented_handshake_is_reassembled() {
     for mtu in [60, 100, 300] {
         let mut net = connected(&BOTH, mtu);
         net.client.send(net.now, b"hello");
@@ -456,7 +456,7 @@ fn data_flows_both_ways() {
 }
 
 #[test]
-fn another_certificate_is_refused() {
+fn fingerprint_mismatch_fails_the_connection() {
     let now = crate::test_epoch();
     let client = Client::new(now, &BOTH, 1200);
     let mut server = Dtls::new(certificate());
@@ -465,11 +465,11 @@ fn another_certificate_is_refused() {
     while net.failure().is_none() && net.step() {}
     assert_eq!(
         net.failure(),
-        Some("the client's certificate is not the described one")
+        Some("the client's certificate does not match its SDP fingerprint")
     );
     assert!(net.server.srtp().is_none());
     net.settle();
-    assert!(net.client.closed, "the client is told");
+    assert!(net.client.closed, "the client receives an alert");
     assert_eq!(
         net.server.handle(net.now, &net.seen[0]),
         Err(Discard::NotConnected)
@@ -477,7 +477,7 @@ fn another_certificate_is_refused() {
 }
 
 #[test]
-fn a_description_may_come_after_the_handshake() {
+fn data_is_buffered_until_the_fingerprint_arrives() {
     let now = crate::test_epoch();
     let client = Client::new(now, &BOTH, 1200);
     let fingerprint = client.fingerprint;
@@ -495,7 +495,7 @@ fn a_description_may_come_after_the_handshake() {
 }
 
 #[test]
-fn closing_tells_the_client_or_does_not() {
+fn close_sends_an_alert_only_if_requested() {
     for alert in [true, false] {
         let mut net = connected(&BOTH, 1200);
         net.server.close(net.now, alert);
@@ -517,7 +517,7 @@ fn closing_tells_the_client_or_does_not() {
 }
 
 #[test]
-fn a_session_continues_on_another_node() {
+fn session_is_restored_on_another_node() {
     let mut net = connected(&BOTH, 1200);
     for _ in 0..10 {
         net.server
@@ -532,14 +532,14 @@ fn a_session_continues_on_another_node() {
     }
     net.settle();
     let keys = |dtls: &Dtls| {
-        let (mut sender, _) = dtls.srtp().expect("there");
+        let (mut sender, _) = dtls.srtp().expect("connected");
         let mut packet = [0x80, 96, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 5, 5, 5, 5].to_vec();
         packet.resize(16 + srtp::RTP_OVERHEAD_MAX, 0);
         sender.protect_rtp(&mut packet, 16);
         packet
     };
     let before = keys(&net.server);
-    // Far beyond what the old node sent, and at once.
+    // Skip far more record numbers than the previous home used.
     let skip = 1 << 24;
     net.server = Dtls::import(net.now, certificate(), &snapshot, skip).expect("imports");
     assert_eq!(net.server.sequence(), snapshot.sequence() + u64::from(skip));
@@ -556,17 +556,17 @@ fn a_session_continues_on_another_node() {
             .iter()
             .any(|e| matches!(e, DtlsEvent::Data(data) if data == "to the new one"))
     );
-    assert!(format!("{snapshot:?}").len() < 40, "keys do not show");
+    assert!(format!("{snapshot:?}").len() < 40, "Debug omits the keys");
 }
 
 #[test]
-fn the_snapshot_holds_what_the_library_exports() {
+fn snapshot_matches_the_library_state() {
     let mut net = connected(&BOTH, 1200);
     let exported = |net: &Net| {
         let Phase::Connected(endpoint) = &net.server.phase else {
             panic!("not connected");
         };
-        let state = endpoint.get_connection_state(PEER).expect("there");
+        let state = endpoint.get_connection_state(PEER).expect("connected");
         let bytes = state.marshal_binary().expect("exports");
         DtlsSnapshot::read(&bytes, net.client.fingerprint).expect("as mirrored")
     };
@@ -574,7 +574,7 @@ fn the_snapshot_holds_what_the_library_exports() {
         assert_eq!(net.server.export(), Some(exported(&net)));
         net.server.send(net.now, b"one more").expect("connected");
     }
-    // What is written can be read again by the library and by us.
+    // The snapshot round-trips through the library's format.
     let snapshot = net.server.export().expect("connected");
     let written = snapshot.write().expect("numbers are left");
     let read = DtlsSnapshot::read(&written, net.client.fingerprint);
@@ -604,10 +604,10 @@ fn broken_snapshots_are_refused() {
 }
 
 #[test]
-fn a_lost_last_flight_is_sent_again() {
+fn lost_last_flight_is_retransmitted() {
     let mut net = connected(&BOTH, 1200);
-    // As if the client had not got it: it sends its own last flight again and again.
-    let repeated = net.seen.last().expect("there").clone();
+    // Simulate a lost last flight: the client keeps retransmitting its own.
+    let repeated = net.seen.last().expect("connected").clone();
     let mut sent = 0;
     for _ in 0..200 {
         net.now += Duration::from_millis(50);
@@ -621,7 +621,7 @@ fn a_lost_last_flight_is_sent_again() {
 }
 
 #[test]
-fn a_handshake_that_stops_is_given_up() {
+fn stalled_handshake_times_out() {
     let now = crate::test_epoch();
     let client = Client::new(now, &BOTH, 1200);
     let mut server = server(now, &client);
@@ -636,7 +636,7 @@ fn a_handshake_that_stops_is_given_up() {
 }
 
 #[test]
-fn late_copies_of_the_handshake_change_nothing() {
+fn replayed_handshake_does_not_affect_the_connection() {
     let mut net = connected(&BOTH, 1200);
     for datagram in net.seen.clone() {
         let _ = net.server.handle(net.now, &datagram);
@@ -651,9 +651,9 @@ fn late_copies_of_the_handshake_change_nothing() {
     );
 }
 
-/// Datagrams of a real handshake, changed anywhere, at any moment of it.
+/// Corrupts random bytes of a real handshake at every step.
 #[test]
-fn damaged_handshakes_do_no_harm() {
+fn corrupted_handshakes_never_panic() {
     let mut rng = ChaCha8Rng::seed_from_u64(3);
     for round in 0..300_u64 {
         let now = crate::test_epoch();
@@ -682,7 +682,7 @@ fn damaged_handshakes_do_no_harm() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
     #[test]
-    fn arbitrary_records_do_no_harm(
+    fn arbitrary_records_never_panic_or_disconnect(
         records in proptest::collection::vec(
             (20_u8..24, 0_u16..3, proptest::collection::vec(any::<u8>(), 0..80)), 1..6),
         established in any::<bool>(),
@@ -693,7 +693,7 @@ proptest! {
         let mut datagram = Vec::new();
         for (content, epoch, payload) in records {
             let at = datagram.len();
-            datagram.extend(record::write(Content::Handshake, 7, &payload));
+            datagram.extend(record::write(ContentType::Handshake, 7, &payload));
             datagram[at] = content;
             datagram[at + 3..at + 5].copy_from_slice(&epoch.to_be_bytes());
         }

@@ -1,5 +1,7 @@
-//! Binding requests read and answered with rtc-stun. Short-term credentials (RFC 8489 §9.1) and
-//! the attributes of ICE (RFC 8445 §7.1); nothing is believed that stands behind the signature.
+//! Parses STUN binding requests and builds responses, with rtc-stun.
+//!
+//! Handles short-term credentials (RFC 8489 §9.1) and ICE attributes (RFC 8445 §7.1). Attributes
+//! after MESSAGE-INTEGRITY are not trusted.
 
 use std::net::SocketAddr;
 
@@ -25,15 +27,15 @@ use crate::peer::contain::contain;
 
 /// Bytes of a STUN header.
 const HEADER_LEN: usize = 20;
-/// Longest message read; ICE checks have about 120 bytes.
+/// Maximum request length in bytes. ICE checks have about 120.
 const MESSAGE_LEN_MAX: usize = 1280;
-/// Attributes read at most.
+/// Maximum number of attributes per message.
 const ATTRIBUTES_MAX: usize = 32;
-/// Our crypto; it has no state.
+/// The stateless crypto provider.
 const CRYPTO: &dyn RTCCrypto = &AwsLcRsCrypto;
 
-/// Our user fragment in a binding request, without checking or copying anything. The engine finds
-/// the peer by it; `None` if the message is no binding request of ICE.
+/// Returns the local ufrag of a binding request, which the engine uses to find the peer. Does not
+/// authenticate or allocate. Returns `None` for other messages.
 #[must_use]
 pub fn request_ufrag(message: &[u8]) -> Option<&str> {
     let (header, mut rest) = message.split_first_chunk::<HEADER_LEN>()?;
@@ -54,7 +56,7 @@ pub fn request_ufrag(message: &[u8]) -> Option<&str> {
     None
 }
 
-/// Reads any STUN message that fills `bytes`.
+/// Decodes a STUN message of any type. Its length must equal that of `bytes`.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Message, Discard> {
     let len = bytes.get(2..4).ok_or(Discard::Malformed)?;
     let len = HEADER_LEN + usize::from(u16::from_be_bytes([len[0], len[1]]));
@@ -85,16 +87,16 @@ pub(crate) fn is_signed_with(message: &mut Message, key: &[u8]) -> bool {
     has_hmac && contain("stun", check) == Ok(true)
 }
 
-/// What a signed request is.
-pub(super) enum Verdict {
+/// The classification of an authenticated binding request.
+pub(super) enum RequestKind {
     /// A connectivity check.
     Check {
-        /// The client wants this pair.
+        /// Whether the request has USE-CANDIDATE.
         nominates: bool,
     },
-    /// The client believes itself controlled, as we are.
+    /// The client claims the controlled role, which belongs to the lite agent.
     RoleConflict,
-    /// It has attributes that must be understood and are not.
+    /// The request has unknown comprehension-required attributes.
     UnknownAttributes(Vec<AttrType>),
 }
 
@@ -104,7 +106,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// Reads a binding request with all that ICE demands of it.
+    /// Parses a binding request. Requires MESSAGE-INTEGRITY and a valid FINGERPRINT.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, Discard> {
         if bytes.len() > MESSAGE_LEN_MAX {
             return Err(Discard::Malformed);
@@ -114,7 +116,7 @@ impl Request {
             return Err(Discard::StunRefused);
         }
         let attributes = &message.attributes.0;
-        // The fingerprint is the last attribute and the signature stands before it.
+        // FINGERPRINT must be the last attribute, after MESSAGE-INTEGRITY.
         let last_is = |back: usize, wanted: AttrType| {
             let at = attributes.len().checked_sub(back);
             at.and_then(|at| attributes.get(at))
@@ -131,7 +133,7 @@ impl Request {
         Ok(Self { message })
     }
 
-    /// Our user fragment and the client's.
+    /// Returns the local ufrag and the client's ufrag.
     pub(super) fn username(&self) -> Option<(&str, &str)> {
         let username = self
             .signed()
@@ -139,8 +141,8 @@ impl Request {
         std::str::from_utf8(&username.value).ok()?.split_once(':')
     }
 
-    /// Checks the signature, then says what the request is.
-    pub(super) fn verify(&mut self, pwd: &str) -> Result<Verdict, Discard> {
+    /// Verifies MESSAGE-INTEGRITY and classifies the request.
+    pub(super) fn verify(&mut self, pwd: &str) -> Result<RequestKind, Discard> {
         if !is_signed_with(&mut self.message, pwd.as_bytes()) {
             return Err(Discard::StunRefused);
         }
@@ -157,12 +159,12 @@ impl Request {
             .filter(|typ| typ.required() && !known.contains(typ))
             .collect();
         if !unknown.is_empty() {
-            return Ok(Verdict::UnknownAttributes(unknown));
+            return Ok(RequestKind::UnknownAttributes(unknown));
         }
         if self.has(ATTR_ICE_CONTROLLED) {
-            return Ok(Verdict::RoleConflict);
+            return Ok(RequestKind::RoleConflict);
         }
-        Ok(Verdict::Check {
+        Ok(RequestKind::Check {
             nominates: self.has(ATTR_USE_CANDIDATE),
         })
     }
@@ -171,7 +173,7 @@ impl Request {
         self.signed().any(|attribute| attribute.typ == wanted)
     }
 
-    /// The attributes before the signature.
+    /// Returns the attributes that MESSAGE-INTEGRITY covers.
     fn signed(&self) -> impl Iterator<Item = &RawAttribute> {
         self.message
             .attributes
@@ -180,25 +182,25 @@ impl Request {
             .take_while(|a| a.typ != ATTR_MESSAGE_INTEGRITY)
     }
 
-    /// The answer to a check: the address it came from.
+    /// Builds a success response with the request's source address.
     pub(super) fn success(&self, from: SocketAddr, pwd: &str) -> Result<Bytes, Discard> {
         let mapped = XorMappedAddress {
             ip: from.ip(),
             port: from.port(),
         };
-        self.answer(BINDING_SUCCESS, &[&mapped], pwd)
+        self.response(BINDING_SUCCESS, &[&mapped], pwd)
     }
 
-    /// The answer to a client that must take the controlling role.
+    /// Builds a 487 (Role Conflict) response.
     pub(super) fn role_conflict(&self, pwd: &str) -> Result<Bytes, Discard> {
         let error = ErrorCodeAttribute {
             code: CODE_ROLE_CONFLICT,
             reason: b"Role Conflict".to_vec(),
         };
-        self.answer(BINDING_ERROR, &[&error], pwd)
+        self.response(BINDING_ERROR, &[&error], pwd)
     }
 
-    /// The answer that names what was not understood.
+    /// Builds a 420 (Unknown Attribute) response.
     pub(super) fn unknown_attributes(
         &self,
         unknown: Vec<AttrType>,
@@ -210,10 +212,10 @@ impl Request {
             reason,
         };
         let unknown = UnknownAttributes(unknown);
-        self.answer(BINDING_ERROR, &[&error, &unknown], pwd)
+        self.response(BINDING_ERROR, &[&error, &unknown], pwd)
     }
 
-    fn answer(
+    fn response(
         &self,
         typ: MessageType,
         attributes: &[&dyn Setter],

@@ -1,4 +1,4 @@
-//! A client's checks, made with rtc-stun, against the agent.
+//! Tests of the ICE-lite agent, with connectivity checks built by rtc-stun.
 
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -19,7 +19,7 @@ use rtc_stun::xoraddr::XorMappedAddress;
 use super::*;
 use crate::path::PathKind;
 
-/// A connectivity check as a client makes it.
+/// Builder for a client's connectivity check.
 pub(crate) struct Check<'a> {
     pub(crate) to: &'a Credentials,
     pub(crate) from_ufrag: &'a str,
@@ -92,7 +92,7 @@ fn agent(now: Instant) -> (IceAgent, Credentials, ChaCha8Rng) {
     (agent, local, rng)
 }
 
-fn answer(agent: &mut IceAgent, to: Path) -> Message {
+fn response(agent: &mut IceAgent, to: Path) -> Message {
     let (destination, bytes) = agent.poll_transmit().expect("answered");
     assert_eq!(destination, to);
     let mut message = Message::new();
@@ -102,7 +102,7 @@ fn answer(agent: &mut IceAgent, to: Path) -> Message {
 }
 
 #[test]
-fn a_check_is_answered_with_its_address() {
+fn binding_response_has_the_mapped_address() {
     let now = crate::test_epoch();
     let (mut agent, local, _) = agent(now);
     for from in [
@@ -115,7 +115,7 @@ fn a_check_is_answered_with_its_address() {
         agent
             .handle(now, from, &Check::new(&local, false).bytes())
             .expect("valid");
-        let mut message = answer(&mut agent, from);
+        let mut message = response(&mut agent, from);
         assert_eq!(message.typ, BINDING_SUCCESS);
         assert_eq!(message.transaction_id.0, [7; 12]);
         let mut mapped = XorMappedAddress::default();
@@ -132,7 +132,7 @@ fn a_check_is_answered_with_its_address() {
 }
 
 #[test]
-fn the_last_nomination_counts() {
+fn latest_nomination_selects_the_path() {
     let now = crate::test_epoch();
     let (mut agent, local, _) = agent(now);
     let first = agent.handle(now, address(1), &Check::new(&local, true).bytes());
@@ -157,7 +157,7 @@ fn the_last_nomination_counts() {
 }
 
 #[test]
-fn bad_checks_are_refused_in_silence() {
+fn invalid_checks_get_no_response() {
     let now = crate::test_epoch();
     let (mut agent, local, _) = agent(now);
     let good = Check::new(&local, true).bytes();
@@ -173,10 +173,10 @@ fn bad_checks_are_refused_in_silence() {
         agent.handle(now, address(1), &Check::new(&wrong, true).bytes()),
         Err(Discard::UnknownPeer)
     );
-    let mut stranger = Check::new(&local, true);
-    stranger.from_ufrag = "other";
+    let mut wrong_ufrag = Check::new(&local, true);
+    wrong_ufrag.from_ufrag = "other";
     assert_eq!(
-        agent.handle(now, address(1), &stranger.bytes()),
+        agent.handle(now, address(1), &wrong_ufrag.bytes()),
         Err(Discard::StunRefused)
     );
     for at in 0..good.len() {
@@ -193,7 +193,7 @@ fn bad_checks_are_refused_in_silence() {
 }
 
 #[test]
-fn nothing_behind_the_signature_is_believed() {
+fn attributes_after_message_integrity_are_ignored() {
     let now = crate::test_epoch();
     let (mut agent, local, _) = agent(now);
     let mut message = Message::new();
@@ -227,7 +227,7 @@ fn role_conflict_and_unknown_attributes_are_answered_with_errors() {
             agent.handle(now, address(1), &check.bytes()),
             Err(Discard::StunRefused)
         );
-        let message = answer(&mut agent, address(1));
+        let message = response(&mut agent, address(1));
         assert_eq!(message.typ, BINDING_ERROR);
         let mut error = ErrorCodeAttribute::default();
         error.get_from(&message).expect("has a code");
@@ -243,7 +243,7 @@ fn role_conflict_and_unknown_attributes_are_answered_with_errors() {
 }
 
 #[test]
-fn silence_disconnects_then_fails() {
+fn agent_disconnects_then_fails_without_checks() {
     let start = crate::test_epoch();
     let (mut agent, local, _) = agent(start);
     assert_eq!(agent.state(), IceState::Waiting);
@@ -268,7 +268,7 @@ fn silence_disconnects_then_fails() {
 }
 
 #[test]
-fn a_client_that_never_checks_fails() {
+fn agent_fails_after_the_connect_timeout() {
     let start = crate::test_epoch();
     let (mut agent, _, _) = agent(start);
     assert_eq!(agent.handle_timeout(start + Duration::from_secs(29)), None);
@@ -289,7 +289,7 @@ fn a_restart_keeps_the_old_path_until_the_new_one_is_nominated() {
     let new = agent.local().clone();
     assert!(new.ufrag != old.ufrag && new.pwd != old.pwd);
 
-    // The client's new fragment is not known yet, and its old path lives on.
+    // The client's new ufrag is not known yet, and its old path remains valid.
     let mut check = Check::new(&new, false);
     check.from_ufrag = "themtoo";
     assert_eq!(agent.handle(now, address(2), &check.bytes()), Ok(None));
@@ -313,7 +313,7 @@ fn a_restart_keeps_the_old_path_until_the_new_one_is_nominated() {
 }
 
 #[test]
-fn restarts_that_are_not_finished_do_not_pile_up() {
+fn unfinished_restarts_retire_the_oldest_credentials() {
     let now = crate::test_epoch();
     let (mut agent, first, mut rng) = agent(now);
     for _ in 0..5 {
@@ -325,7 +325,7 @@ fn restarts_that_are_not_finished_do_not_pile_up() {
 }
 
 #[test]
-fn ufrag_is_read_from_a_request_alone() {
+fn request_ufrag_accepts_only_complete_requests() {
     let now = crate::test_epoch();
     let (agent, local, _) = agent(now);
     let request = Check::new(agent.local(), true).bytes();
@@ -357,7 +357,7 @@ fn candidates_are_in_order_of_preference() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn arbitrary_messages_do_no_harm(
+    fn arbitrary_messages_are_rejected(
         bytes in proptest::collection::vec(any::<u8>(), 0..200),
         keep in 0_usize..60,
     ) {
@@ -365,7 +365,7 @@ proptest! {
         let (mut agent, local, _) = agent(now);
         let _ = request_ufrag(&bytes);
         prop_assert!(agent.handle(now, address(1), &bytes).is_err());
-        // A valid beginning gets deeper.
+        // A valid prefix exercises more of the parser.
         let mut mixed = Check::new(&local, true).bytes();
         mixed.truncate(keep);
         mixed.extend_from_slice(&bytes);
@@ -378,7 +378,7 @@ proptest! {
 }
 
 #[test]
-fn an_agent_is_restored_from_a_path_snapshot() {
+fn restored_agent_keeps_credentials_and_nominated_path() {
     let mut rng = ChaCha8Rng::seed_from_u64(3);
     let now = crate::test_epoch();
     let timeouts = IceTimeouts::default();
@@ -394,31 +394,31 @@ fn an_agent_is_restored_from_a_path_snapshot() {
     let path = before.path_snapshot().expect("a path");
     assert_eq!((path.client, path.local()), (client, Some(1)));
 
-    // At the other node the address has another number.
+    // On the new home, the floating IP has a different local endpoint index.
     let mut after = IceAgent::restore(now, timeouts, &path.with_local(3));
-    let heard = Path::new(client, PathKind::Udp(3));
-    assert_eq!(after.remote(), Some(heard));
-    assert!(after.knows(heard) && !after.knows(client.into()));
+    let new_path = Path::new(client, PathKind::Udp(3));
+    assert_eq!(after.remote(), Some(new_path));
+    assert!(after.knows(new_path) && !after.knows(client.into()));
     assert_eq!(
         after.ufrags().collect::<Vec<_>>(),
         [credentials.ufrag.as_str()]
     );
     let change = after
-        .handle(now, heard, &check)
+        .handle(now, new_path, &check)
         .expect("the same credentials");
-    assert_eq!(change, None, "nothing begins");
-    let (to, answer) = after.poll_transmit().expect("an answer");
-    assert_eq!(to, heard);
+    assert_eq!(change, None, "already connected");
+    let (to, response) = after.poll_transmit().expect("an answer");
+    assert_eq!(to, new_path);
     let mut message = Message::new();
-    message.unmarshal_binary(&answer).expect("a message");
+    message.unmarshal_binary(&response).expect("a message");
     let mut mapped = XorMappedAddress::default();
     mapped.get_from(&message).expect("an address");
     assert_eq!(
         SocketAddr::new(mapped.ip, mapped.port),
         client,
-        "as the client is"
+        "the mapped address is unchanged"
     );
-    // Without checks it fails like any.
+    // A restored agent also times out without checks.
     let end = now + timeouts.disconnected + timeouts.failed;
     after.handle_timeout(now + timeouts.disconnected);
     assert_eq!(after.handle_timeout(end), Some(IceChange::Failed));

@@ -1,4 +1,4 @@
-//! Client offers, engine answers: v1 connections and v0 publishers.
+//! Answers the offers of v1 clients and v0 publishers.
 
 use std::time::Instant;
 
@@ -7,23 +7,23 @@ use rand::Rng;
 
 use super::publish::Receive;
 use super::{
-    Due, Local, Negotiation, Refusal, Remote, Requested, SECTIONS_PATIENCE, Section, Slot, Written,
-    offer, remote,
+    Due, Local, LocalDescription, Negotiation, NegotiationError, Remote, SECTIONS_TIMEOUT, Section,
+    SectionRequest, Slot, offer, remote,
 };
 use crate::command::PeerRole;
 use crate::peer::sdp::write::{Body, MediaBody, Outgoing, OutgoingSection, Source, write};
 use crate::peer::sdp::{self, Description, Direction, Media, Parsed, Setup, codec, extension};
 
-/// Transport protocols of media and data sections that are understood.
+/// Supported transport protocols of media and data sections.
 const MEDIA_PROTOCOLS: [&str; 2] = ["UDP/TLS/RTP/SAVPF", "TCP/TLS/RTP/SAVPF"];
 const DATA_PROTOCOLS: [&str; 2] = ["UDP/DTLS/SCTP", "TCP/DTLS/SCTP"];
-/// Sections that a client may have beyond those that it was asked for and its tracks need: it
-/// begins with a few.
+/// Maximum sections that a client may offer beyond those requested or needed for its tracks.
+/// Clients start with a few spare sections.
 const SECTIONS_SPARE: usize = 64;
-/// Most simulcast layers of a track.
+/// Maximum number of simulcast layers per track.
 const LAYERS_MAX: usize = 3;
 
-/// A client's offer that can be answered.
+/// A validated offer from the client.
 #[derive(Debug)]
 pub struct Offer {
     description: Description,
@@ -33,7 +33,7 @@ pub struct Offer {
 }
 
 impl Offer {
-    /// The client's side of the transport.
+    /// Returns the client's transport parameters.
     pub fn remote(&self) -> &Remote {
         &self.remote
     }
@@ -44,25 +44,25 @@ impl Offer {
 }
 
 impl Negotiation {
-    /// Reads an offer and checks that it can be answered; changes nothing.
+    /// Validates an offer without changing any state.
     ///
     /// # Errors
-    /// Why not.
-    pub fn read_offer(&self, sdp: impl Into<Parsed>) -> Result<Offer, Refusal> {
+    /// The offer is malformed, exceeds a limit or conflicts with the negotiated state.
+    pub fn read_offer(&self, sdp: impl Into<Parsed>) -> Result<Offer, NegotiationError> {
         if self.role == PeerRole::Subscriber {
-            return Err(Refusal::WrongDirection("offer"));
+            return Err(NegotiationError::WrongDirection("offer"));
         }
         let description = sdp.into().into_description()?;
         if description.sections.is_empty() {
-            return Err(Refusal::Empty);
+            return Err(NegotiationError::Empty);
         }
-        let needed = self.asked_for.max(self.sections.len()) + self.published.len();
+        let needed = self.requested_sections_max.max(self.sections.len()) + self.published.len();
         let sections_max = self.limits.sections_max.min(needed + SECTIONS_SPARE);
         if description.sections.len() > sections_max {
-            return Err(Refusal::TooManySections(sections_max));
+            return Err(NegotiationError::TooManySections(sections_max));
         }
         if description.sections.len() < self.sections.len() {
-            return Err(Refusal::SectionsVanished {
+            return Err(NegotiationError::SectionCount {
                 expected: self.sections.len(),
                 found: description.sections.len(),
             });
@@ -73,23 +73,23 @@ impl Negotiation {
             .filter(|section| !section.is_rejected())
         {
             if !description.bundle.contains(&section.mid) {
-                return Err(Refusal::NotBundled(section.mid.clone()));
+                return Err(NegotiationError::NotBundled(section.mid.clone()));
             }
             if section.media.kind().is_some() && !section.rtcp_mux {
-                return Err(Refusal::NotMultiplexed(section.mid.clone()));
+                return Err(NegotiationError::NotMultiplexed(section.mid.clone()));
             }
         }
         for (index, old) in self.sections.iter().enumerate() {
             let new = description.section(&old.mid, index);
-            // A stopped section may be taken over for anything (RFC 8829 §5.2.2).
+            // A stopped section may be recycled for any media kind (RFC 8829 §5.2.2).
             if !old.rejected && new.is_none_or(|new| new.media != old.media) {
-                return Err(Refusal::SectionChanged(index));
+                return Err(NegotiationError::SectionChanged(index));
             }
         }
         let remote = remote(&description)?;
         let known = self.remote.as_ref();
         if known.is_some_and(|known| known.fingerprint != remote.fingerprint) {
-            return Err(Refusal::Certificate);
+            return Err(NegotiationError::Certificate);
         }
         let restarts_ice = known.is_some_and(|known| known.ufrag != remote.ufrag);
         Ok(Offer {
@@ -99,50 +99,50 @@ impl Negotiation {
         })
     }
 
-    /// Takes an offer over and writes the answer. Wanted tracks get free sections in it.
+    /// Applies an offer and returns the answer. Assigns free sections to pending subscriptions.
     pub fn answer(
         &mut self,
         now: Instant,
         offer: Offer,
         local: &Local<'_>,
         rng: &mut impl Rng,
-    ) -> Written {
-        self.take_over_all(now, offer.description);
+    ) -> LocalDescription {
+        self.apply_offer(now, offer.description);
         self.remote = Some(offer.remote);
         self.bind(now);
         self.choose_codecs();
         self.check_codecs(now);
-        self.is_held = false;
+        self.awaiting_resume = false;
         if self.role == PeerRole::Single {
             self.assign(rng);
         }
         self.version += 1;
         let written = self.describe(local, local.setup);
-        self.settle_slots();
+        self.commit_slots();
         self.fulfil_request();
-        // Whatever is still missing is asked for when the next changes have gathered.
+        // Schedule another negotiation for subscription changes that this answer did not cover.
         if self.role == PeerRole::Single && (self.pending().next().is_some() || self.is_draining())
         {
-            self.gather(now);
+            self.schedule_negotiation(now);
         }
         written
     }
 
     /// Updates all sections from an offer.
-    pub(super) fn take_over_all(&mut self, now: Instant, description: Description) {
+    pub(super) fn apply_offer(&mut self, now: Instant, description: Description) {
         self.allows_mixed = description.allows_mixed;
-        self.arrange(&description);
+        self.reorder_sections(&description);
         let mut has_data = false;
         for (index, section) in description.sections.into_iter().enumerate() {
-            let takes_data = !has_data;
+            let accepts_data = !has_data;
             has_data |= section.media == Media::Application && !section.is_rejected();
-            self.take_over(now, index, section, takes_data);
+            self.apply_offered_section(now, index, section, accepts_data);
         }
     }
 
-    /// Puts the sections in the offer's order, which the answer follows. Only the mid says which is
-    /// which; sections that the offer leaves out were stopped.
-    fn arrange(&mut self, description: &Description) {
+    /// Reorders the sections by mid to match the offer. Drops stopped sections that the offer
+    /// omits.
+    fn reorder_sections(&mut self, description: &Description) {
         let is_placed = |(index, section): (usize, &Section)| {
             let offered = description.section(&section.mid, index);
             let there = description.sections.get(index);
@@ -154,7 +154,7 @@ impl Negotiation {
         let mut known = std::mem::take(&mut self.sections);
         for offered in &description.sections {
             let at = known.iter().position(|section| section.mid == offered.mid);
-            // No section has an empty mid.
+            // A placeholder: its empty mid matches no offered section.
             let new = || Section {
                 mid: String::new(),
                 ..offer::data_section()
@@ -165,12 +165,18 @@ impl Negotiation {
     }
 
     /// Updates one section from an offer.
-    fn take_over(&mut self, now: Instant, index: usize, offered: sdp::Section, takes_data: bool) {
+    fn apply_offered_section(
+        &mut self,
+        now: Instant,
+        index: usize,
+        offered: sdp::Section,
+        accepts_data: bool,
+    ) {
         let kind = offered.media.kind();
-        let understood = match kind {
+        let is_supported = match kind {
             Some(_) => MEDIA_PROTOCOLS.contains(&offered.protocol.as_str()),
             None => {
-                takes_data
+                accepts_data
                     && offered.media == Media::Application
                     && DATA_PROTOCOLS.contains(&offered.protocol.as_str())
             }
@@ -185,7 +191,7 @@ impl Negotiation {
             .map(|kind| extension::accept(&offered, kind))
             .unwrap_or_default();
         let rejected =
-            offered.is_rejected() || !understood || (kind.is_some() && codecs.is_empty());
+            offered.is_rejected() || !is_supported || (kind.is_some() && codecs.is_empty());
         let mut section = Section {
             mid: offered.mid,
             media: offered.media,
@@ -216,14 +222,14 @@ impl Negotiation {
             section.receive = Some(receive);
         }
         if self.quirks.no_red {
-            section.leave_out_red();
+            section.remove_red();
         }
         if let Some(old) = old
             && !rejected
         {
             let was = std::mem::replace(&mut old.slot, Slot::Free { since: 0 });
             section.slot = match was {
-                // The client no longer receives here: the track must find another place.
+                // The client no longer receives on this section, so the track needs another one.
                 Slot::Bound(_) if !section.direction.receives() || section.receive.is_some() => {
                     Slot::Free {
                         since: self.version,
@@ -238,8 +244,8 @@ impl Negotiation {
         }
     }
 
-    /// Writes all sections as they stand.
-    pub(super) fn describe(&self, local: &Local<'_>, setup: Setup) -> Written {
+    /// Writes a description of the current sections.
+    pub(super) fn describe(&self, local: &Local<'_>, setup: Setup) -> LocalDescription {
         let sections = self
             .sections
             .iter()
@@ -255,7 +261,7 @@ impl Negotiation {
             candidates: local.candidates,
             sections: sections.collect(),
         });
-        Written {
+        LocalDescription {
             sdp,
             mid_to_track: self.mid_to_track(),
         }
@@ -282,14 +288,14 @@ impl Negotiation {
         }
     }
 
-    /// An audio or video section as the engine describes it.
+    /// Builds the SDP content of an audio or video section.
     fn media_body(&self, section: &Section) -> MediaBody {
         let assignment = match &section.slot {
             Slot::Bound(assignment) => Some(assignment),
             Slot::Free { .. } | Slot::Draining => None,
         };
         let sent =
-            assignment.and_then(|a| self.wanted.iter().find(|wanted| wanted.track == a.track));
+            assignment.and_then(|a| self.subscriptions.iter().find(|sub| sub.track == a.track));
         let source = assignment.map(|assignment| Source {
             msid: assignment.msid(),
             ssrc: assignment.ssrc,
@@ -315,11 +321,11 @@ impl Negotiation {
         }
     }
 
-    /// After an answer: the client knows of the tracks it carries and of those it ended.
-    fn settle_slots(&mut self) {
+    /// After an answer, marks bound sections as negotiated and frees draining sections.
+    fn commit_slots(&mut self) {
         for section in &mut self.sections {
             match &mut section.slot {
-                Slot::Bound(assignment) => assignment.settled = true,
+                Slot::Bound(assignment) => assignment.is_negotiated = true,
                 Slot::Draining => {
                     section.slot = Slot::Free {
                         since: self.version,
@@ -330,19 +336,19 @@ impl Negotiation {
         }
     }
 
-    /// Drops the outstanding wish if the client's sections suffice for it.
+    /// Clears the outstanding section request if the client now has enough sections.
     fn fulfil_request(&mut self) {
         let (audio, video) = (self.slots(Kind::Audio), self.slots(Kind::Video));
         if self
             .requested
             .as_ref()
-            .is_some_and(|wish| audio >= wish.audio_total && video >= wish.video_total)
+            .is_some_and(|request| audio >= request.audio_total && video >= request.video_total)
         {
             self.requested = None;
         }
     }
 
-    /// Sections that the client receives this kind on.
+    /// Counts the sections on which the client receives this media kind.
     fn slots(&self, kind: Kind) -> usize {
         self.sections
             .iter()
@@ -350,7 +356,7 @@ impl Negotiation {
             .count()
     }
 
-    /// v1: what to ask the client for. One wish at a time.
+    /// Returns the section request for a v1 client, unless one is outstanding or none is needed.
     pub(super) fn sections_needed(&mut self, now: Instant) -> Option<Due> {
         if self.sections.is_empty() || self.requested.is_some() {
             return None;
@@ -359,7 +365,7 @@ impl Negotiation {
         let mut missing = [0_usize; 2];
         let mut claimed = vec![false; self.sections.len()];
         let mut is_pending = false;
-        for wanted in self.pending().filter(|wanted| self.can_play(wanted)) {
+        for sub in self.pending().filter(|sub| self.can_play(sub)) {
             is_pending = true;
             let free = self
                 .sections
@@ -368,14 +374,14 @@ impl Negotiation {
                 .position(|(index, section)| {
                     !claimed[index]
                         && matches!(section.slot, Slot::Free { .. })
-                        && section.takes(wanted)
+                        && section.can_carry(sub)
                 });
             match free {
                 Some(index) => claimed[index] = true,
-                None => missing[usize::from(wanted.kind == Kind::Video)] += 1,
+                None => missing[usize::from(sub.kind == Kind::Video)] += 1,
             }
         }
-        let is_late = self.has_late_wish();
+        let is_late = self.has_unapplied_preference();
         if !is_pending && !self.is_draining() && !is_late {
             return None;
         }
@@ -388,14 +394,16 @@ impl Negotiation {
             && !self.is_draining()
             && !is_late
         {
-            // Full: nothing the client could do.
+            // The section limit is reached, so another offer would not help.
             return None;
         }
-        self.asked_for = self.asked_for.max(self.sections.len() + audio + video);
-        self.requested = Some(Requested {
+        self.requested_sections_max = self
+            .requested_sections_max
+            .max(self.sections.len() + audio + video);
+        self.requested = Some(SectionRequest {
             audio_total: self.slots(Kind::Audio) + audio,
             video_total: self.slots(Kind::Video) + video,
-            until: now + SECTIONS_PATIENCE,
+            until: now + SECTIONS_TIMEOUT,
         });
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Some(Due::SectionsNeeded {

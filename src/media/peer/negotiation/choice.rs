@@ -1,52 +1,50 @@
-//! Which codec a client sends a track with, and which tracks it cannot play.
+//! Selects the codec of each published track, and detects codecs that a subscriber lacks.
 //!
-//! An answer leaves one codec in each section that the client sends on, so that a track's codec
-//! cannot change under its subscribers. It is the one that the client asked for when it announced
-//! the track; if the client does not offer that, the one that the section had before, else the first
-//! of the offer. What is used in the end is reported with the track (`publish.rs`). Clients that
-//! offer only what an answer left them keep the others behind the one that is meant.
+//! An answer lists one codec per publishing section, so that the codec cannot change mid-stream.
+//! The first choice is the codec announced with the track, then the section's previous codec, then
+//! the first offered. Some clients never offer an omitted codec again; their answers list the other
+//! codecs last.
 //!
-//! A subscribed track whose codec the client has shown not to take is given up and reported
-//! ([`super::Due::CodecUnsupported`]).
+//! A subscription with an unsupported codec is reported as [`super::Due::CodecUnsupported`].
 
 use std::time::Instant;
 
 use flotilla_model::id::TrackSid;
 use flotilla_model::track::{self, Encryption, Kind, Track};
 
-use super::publish::{Home, Publication};
-use super::{Negotiation, Section, Slot, Wanted};
+use super::publish::{BindState, Publication};
+use super::{Negotiation, Section, Slot, Subscription};
 use crate::command::{PeerRole, Quirks};
 use crate::peer::sdp;
 use crate::peer::sdp::codec::{self, Accepted, Format};
 
-/// LiveKit's ceiling for stereo; the client sends what it is configured to.
+/// LiveKit's `maxaveragebitrate` for stereo, in bits per second. Clients may send less.
 const STEREO_BITRATE_MAX: &str = "510000";
 
-/// How a client announced that it will send a track.
+/// The codec settings that a client announced when publishing a track.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Wish {
-    /// MIME type in lower case; empty: any.
+struct CodecPreference {
+    /// Lower-case MIME type, or empty for no preference.
     mime: String,
-    sound: Option<Sound>,
+    opus: Option<OpusSettings>,
 }
 
-/// How Opus is to be sent.
+/// Opus encoder settings for a publisher.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Sound {
+pub(super) struct OpusSettings {
     is_stereo: bool,
-    /// Pauses in speech are not sent.
+    /// Whether discontinuous transmission is enabled.
     has_dtx: bool,
 }
 
-impl Wish {
+impl CodecPreference {
     fn of(track: &Track, codec: usize) -> Self {
         let codec = track.codecs.get(codec);
         let mime = codec.map_or_else(String::new, |codec| codec.mime.to_ascii_lowercase());
         if track.kind == Kind::Video {
-            return Self { mime, sound: None };
+            return Self { mime, opus: None };
         }
-        // Encrypted payloads cannot be taken apart.
+        // The node cannot split RED payloads that are end-to-end encrypted.
         let may_be_red = !track.disable_red && track.encryption == Encryption::None;
         let asks_for_red = mime.is_empty()
             || mime == Format::Red.mime()
@@ -56,29 +54,31 @@ impl Wish {
             (true, false) => Format::Opus.mime().to_owned(),
             (false, _) => mime,
         };
-        let sound = Sound {
+        let opus = OpusSettings {
             is_stereo: track.stereo,
             has_dtx: !track.disable_dtx,
         };
         Self {
             mime,
-            sound: Some(sound),
+            opus: Some(opus),
         }
     }
 }
 
 impl Negotiation {
-    /// Narrows the sections that the client sends on to one codec each. To be called with every
-    /// answer, once sections and publications have been put together.
+    /// Selects one codec for each publishing section. Call for every answer, after binding
+    /// publications to sections.
     pub(super) fn choose_codecs(&mut self) {
-        let wishes = self.wishes();
-        for (section, wish) in self.sections.iter_mut().zip(wishes) {
+        let codec_preferences = self.codec_preferences();
+        for (section, preference) in self.sections.iter_mut().zip(codec_preferences) {
             let Some(receive) = &mut section.receive else {
                 continue;
             };
             let offers = |mime: &&str| receive.offered.iter().any(|c| c.format.mime() == *mime);
             let first = receive.offered.first().map(|codec| codec.format.mime());
-            let asked = wish.as_ref().map(|wish| wish.mime.as_str());
+            let asked = preference
+                .as_ref()
+                .map(|preference| preference.mime.as_str());
             let chosen = [asked, receive.agreed].into_iter().flatten().find(offers);
             let Some(mime) = chosen.or(first) else {
                 continue;
@@ -90,57 +90,66 @@ impl Negotiation {
                 let others: Vec<_> = receive.offered.iter().filter(is_other).cloned().collect();
                 section.codecs.extend(others);
             }
-            receive.sound = wish.and_then(|wish| wish.sound);
+            receive.opus = preference.and_then(|preference| preference.opus);
         }
     }
 
-    /// What each section is to carry, as far as can be told now: its own track, else the oldest one
-    /// of its kind that has no section yet.
-    fn wishes(&self) -> Vec<Option<Wish>> {
-        let mut homeless: Vec<&Publication> = self
+    /// Returns each section's codec preference. It comes from the bound track, or else from the
+    /// oldest unbound publication of the same kind.
+    fn codec_preferences(&self) -> Vec<Option<CodecPreference>> {
+        let mut unbound: Vec<&Publication> = self
             .published
             .values()
-            .filter(|publication| publication.home == Home::Sought)
+            .filter(|publication| publication.state == BindState::Pending)
             .collect();
-        homeless.sort_by_key(|publication| publication.since);
-        let mut wish = |section: &Section| {
+        unbound.sort_by_key(|publication| publication.since);
+        let mut preference = |section: &Section| {
             let receive = section.receive.as_ref()?;
             if let Some(binding) = &receive.binding {
                 let publication = self.published.get(&binding.track)?;
-                return Some(Wish::of(&publication.track, binding.codec));
+                return Some(CodecPreference::of(&publication.track, binding.codec));
             }
             let kind = section.media.kind()?;
-            let index = homeless.iter().position(|p| p.track.kind == kind)?;
-            Some(Wish::of(&homeless.remove(index).track, 0))
+            let index = unbound.iter().position(|p| p.track.kind == kind)?;
+            Some(CodecPreference::of(&unbound.remove(index).track, 0))
         };
-        self.sections.iter().map(&mut wish).collect()
+        self.sections.iter().map(&mut preference).collect()
     }
 
-    /// The client was answered before it said how it wants to send a track, and would be answered
-    /// otherwise now.
-    pub(super) fn has_late_wish(&self) -> bool {
-        let differs = |(section, wish): (&Section, Option<Wish>)| {
-            let Some((receive, wish)) = section.receive.as_ref().zip(wish) else {
+    /// Returns whether a track announced after the last answer needs different codec settings.
+    pub(super) fn has_unapplied_preference(&self) -> bool {
+        let differs = |(section, preference): (&Section, Option<CodecPreference>)| {
+            let Some((receive, preference)) = section.receive.as_ref().zip(preference) else {
                 return false;
             };
-            let offers = || receive.offered.iter().any(|c| c.format.mime() == wish.mime);
+            let offers = || {
+                receive
+                    .offered
+                    .iter()
+                    .any(|c| c.format.mime() == preference.mime)
+            };
             receive.binding.is_some()
-                && match wish.sound {
-                    // Speech is not worth another offer.
-                    Some(sound) => sound.is_stereo && receive.sound != wish.sound,
-                    None => receive.agreed != Some(wish.mime.as_str()) && offers(),
+                && match preference.opus {
+                    // For audio, only a change to stereo justifies renegotiation.
+                    Some(opus) => opus.is_stereo && receive.opus != preference.opus,
+                    None => receive.agreed != Some(preference.mime.as_str()) && offers(),
                 }
         };
-        self.role == PeerRole::Single && self.sections.iter().zip(self.wishes()).any(differs)
+        self.role == PeerRole::Single
+            && self
+                .sections
+                .iter()
+                .zip(self.codec_preferences())
+                .any(differs)
     }
 
-    /// What to heed with the client's codecs, from the next description on.
+    /// Sets the client's codec workarounds. They apply from the next description.
     pub fn set_quirks(&mut self, quirks: Quirks) {
         self.quirks = quirks;
     }
 
-    /// Keeps the codecs that another node agreed on.
-    pub(super) fn keep_codecs(&mut self, index: usize, answered: &sdp::Section) {
+    /// Restores a section's codecs from the previous home's answer.
+    pub(super) fn restore_codecs(&mut self, index: usize, answered: &sdp::Section) {
         let section = &mut self.sections[index];
         let Some(kind) = section.media.kind() else {
             return;
@@ -159,11 +168,11 @@ impl Negotiation {
         receive.agreed = Some(mime);
     }
 
-    /// The client answered an offer: notes codecs that it does not take. Each was the first one of
-    /// the section that carried such a track, so clients that answer with one codec only do no harm.
-    pub(super) fn note_missing_codecs(&mut self) {
+    /// Records the track codecs that the client's answer omitted. Offers list the track's codec
+    /// first, so this also works for clients that answer with a single codec.
+    pub(super) fn record_missing_codecs(&mut self) {
         for section in &self.sections {
-            let format = self.carried(section).and_then(|wanted| wanted.format);
+            let format = self.carried(section).and_then(|sub| sub.format);
             if let Some(format) = format.filter(|format| !section.has_codec(Some(*format)))
                 && !self.missing_codecs.contains(&format.mime())
             {
@@ -172,95 +181,99 @@ impl Negotiation {
         }
     }
 
-    /// Takes tracks out of sections that lack their codec, and gives up those that the client cannot
-    /// play at all. To be called whenever it has shown what it takes, and when a track's codec became
-    /// known.
+    /// Releases sections that lack their track's codec, and rejects subscriptions that the client
+    /// cannot decode. Call after each client description and each codec change.
     pub(super) fn check_codecs(&mut self, now: Instant) {
         for index in 0..self.sections.len() {
             let section = &self.sections[index];
             let carried = self.carried(section);
-            if carried.is_some_and(|wanted| !section.has_codec(wanted.format)) {
+            if carried.is_some_and(|sub| !section.has_codec(sub.format)) {
                 self.sections[index].slot = Slot::Draining;
-                self.gather(now);
+                self.schedule_negotiation(now);
             }
         }
         let unplayable: Vec<TrackSid> = self
-            .wanted
+            .subscriptions
             .iter()
-            .filter(|wanted| !wanted.refused && !self.can_play(wanted))
-            .map(|wanted| wanted.track.clone())
+            .filter(|sub| !sub.refused && !self.can_play(sub))
+            .map(|sub| sub.track.clone())
             .collect();
         for track in unplayable {
-            self.give_up(now, &track);
+            self.reject_unsupported(now, &track);
         }
     }
 
-    /// The client does not take a track; that is reported once.
-    pub(super) fn give_up(&mut self, now: Instant, track: &TrackSid) {
-        if let Some(wanted) = self.wanted.iter_mut().find(|w| w.track == *track) {
-            wanted.refused = true;
+    /// Marks a subscription as rejected and queues one `CodecUnsupported` event.
+    pub(super) fn reject_unsupported(&mut self, now: Instant, track: &TrackSid) {
+        if let Some(sub) = self
+            .subscriptions
+            .iter_mut()
+            .find(|sub| sub.track == *track)
+        {
+            sub.refused = true;
             self.unsupported.push_back((now, track.clone()));
         }
     }
 
-    /// Whether the client takes a track's codec, as far as it has shown.
-    pub(super) fn can_play(&self, wanted: &Wanted) -> bool {
+    /// Returns false if the client is known to lack the track's codec.
+    pub(super) fn can_play(&self, sub: &Subscription) -> bool {
         if self.role == PeerRole::Subscriber {
-            let mime = wanted.format.map(Format::mime);
+            let mime = sub.format.map(Format::mime);
             return mime.is_none_or(|mime| !self.missing_codecs.contains(&mime));
         }
-        // An offer names everything that the client can receive.
+        // A client's offer lists every codec that it can receive.
         let mut sections = self
             .sections
             .iter()
-            .filter(|section| section.is_slot(wanted.kind))
+            .filter(|section| section.is_slot(sub.kind))
             .peekable();
-        sections.peek().is_none() || sections.any(|section| section.has_codec(wanted.format))
+        sections.peek().is_none() || sections.any(|section| section.has_codec(sub.format))
     }
 
-    /// The track that is sent on a section, if it is still wanted.
-    fn carried(&self, section: &Section) -> Option<&Wanted> {
+    /// Returns the subscription that is sent on a section, if any.
+    fn carried(&self, section: &Section) -> Option<&Subscription> {
         let Slot::Bound(assignment) = &section.slot else {
             return None;
         };
-        self.wanted
+        self.subscriptions
             .iter()
-            .find(|wanted| wanted.track == assignment.track)
+            .find(|sub| sub.track == assignment.track)
     }
 }
 
 impl Section {
-    /// What is sent to the client here is not to be in RED.
-    pub(super) fn leave_out_red(&mut self) {
+    /// Removes RED from the codecs, unless the client publishes on this section.
+    pub(super) fn remove_red(&mut self) {
         if self.receive.is_none() {
             self.codecs.retain(|codec| codec.format != Format::Red);
         }
     }
 
-    /// Payload types as written: the codec of the track it carries first. Subscribers report their
-    /// bandwidth by REMB, so transport-cc is agreed only where the client sends. (Its header
-    /// extension is agreed everywhere: Chromium drops it from later sections otherwise.)
-    pub(super) fn written_codecs(&self, sent: Option<&Wanted>) -> Vec<Accepted> {
+    /// Returns the payload types for the SDP, with the sent track's codec first.
+    ///
+    /// Subscribers use REMB, so only publishing sections get transport-cc feedback. All sections
+    /// keep its header extension, because Chromium would otherwise omit it from later sections.
+    pub(super) fn written_codecs(&self, sent: Option<&Subscription>) -> Vec<Accepted> {
         let mut codecs = self.codecs.clone();
-        let sound = self.receive.as_ref().and_then(|receive| receive.sound);
+        let opus = self.receive.as_ref().and_then(|receive| receive.opus);
         for codec in &mut codecs {
             if self.receive.is_none() {
                 codec.feedback.transport_cc = false;
             }
             if codec.format == Format::Opus {
-                codec.fmtp = match (&self.receive, sound) {
+                codec.fmtp = match (&self.receive, opus) {
                     (None, _) => {
-                        let is_stereo = sent.is_some_and(|wanted| wanted.is_stereo);
+                        let is_stereo = sent.is_some_and(|sub| sub.is_stereo);
                         let stereo = is_stereo.then_some("1");
                         codec::with_parameters(&codec.fmtp, &[("sprop-stereo", stereo)])
                     }
-                    (Some(_), Some(sound)) => sound.parameters(&codec.fmtp),
+                    (Some(_), Some(opus)) => opus.parameters(&codec.fmtp),
                     (Some(_), None) => continue,
                 };
             }
         }
         if self.receive.is_none()
-            && let Some(format) = sent.and_then(|wanted| wanted.format)
+            && let Some(format) = sent.and_then(|sub| sub.format)
         {
             let first = codec::select(&self.codecs, format).map(|codec| codec.pt);
             codecs.sort_by_key(|codec| Some(codec.pt) != first);
@@ -269,10 +282,9 @@ impl Section {
     }
 }
 
-impl Sound {
-    /// Opus parameters (RFC 7587 §6.1) that make the client send it so. `offered`: its own. They say
-    /// `sprop-stereo` if it is going to send two channels whatever it announced; `stereo` there only
-    /// says what it can play.
+impl OpusSettings {
+    /// Applies these settings to the client's `offered` Opus parameters (RFC 7587 §6.1). An offered
+    /// `sprop-stereo=1` also enables stereo. An offered `stereo=1` only describes playback.
     fn parameters(self, offered: &str) -> String {
         let is_stereo = self.is_stereo || codec::parameter(offered, "sprop-stereo") == Some("1");
         let mut changes = vec![

@@ -1,4 +1,4 @@
-//! Engine offers, client answers: v0 subscribers.
+//! Creates offers for v0 subscribers and applies their answers.
 
 use std::time::Instant;
 
@@ -6,8 +6,8 @@ use flotilla_model::track::Kind;
 use rand::Rng;
 
 use super::{
-    ANSWER_PATIENCE, GATHER, Local, Negotiation, PACE, REST, Refusal, Section, Slot, Written,
-    remote,
+    ANSWER_TIMEOUT, DEBOUNCE, Local, LocalDescription, Negotiation, NegotiationError,
+    OFFER_INTERVAL_MIN, REUSE_DELAY, Section, Slot, remote,
 };
 use crate::command::PeerRole;
 use crate::peer::sdp::{self, Direction, Media, Parsed, Setup, codec, extension};
@@ -51,76 +51,76 @@ fn media_section(mid: String, kind: Kind) -> Section {
 }
 
 impl Negotiation {
-    /// Writes the offer that [`super::Due::Offer`] asked for; its number comes with it.
+    /// Writes the offer for [`super::Due::Offer`]. Returns its id and its description.
     pub fn write_offer(
         &mut self,
         now: Instant,
         local: &Local<'_>,
         rng: &mut impl Rng,
-    ) -> (u32, Written) {
-        self.resting.retain(|(_, until)| *until > now);
+    ) -> (u32, LocalDescription) {
+        self.reusable_at.retain(|(_, until)| *until > now);
         self.assign(rng);
         self.add_sections();
         self.assign(rng);
         self.version += 1;
         self.negotiate_at = None;
-        // The first offer is about data alone, and the first tracks do not wait for it.
+        // The initial data-only offer must not delay the first tracks.
         let has_tracks = self.sections.iter().any(|s| s.media.kind().is_some());
-        self.paced_until = has_tracks.then_some(now + PACE);
+        self.paced_until = has_tracks.then_some(now + OFFER_INTERVAL_MIN);
         let id = self.next_offer;
-        // 0 means "no number" to clients.
+        // Skip 0, which clients treat as an absent id.
         self.next_offer = self.next_offer.checked_add(1).unwrap_or(1);
         self.outstanding = Some(Outstanding {
             id,
-            until: now + ANSWER_PATIENCE,
+            until: now + ANSWER_TIMEOUT,
         });
         (id, self.describe(local, Setup::ActPass))
     }
 
-    /// One section more for each track that finds none.
+    /// Adds a section for each pending subscription, up to the limit.
     fn add_sections(&mut self) {
-        let kinds: Vec<Kind> = self.pending().map(|wanted| wanted.kind).collect();
+        let kinds: Vec<Kind> = self.pending().map(|sub| sub.kind).collect();
         for kind in kinds {
             if self.sections.len() < self.limits.sections_max {
                 let mid = self.fresh_mid();
                 let mut section = media_section(mid, kind);
                 if self.quirks.no_red {
-                    section.leave_out_red();
+                    section.remove_red();
                 }
                 self.sections.push(section);
             }
         }
     }
 
-    /// The section's place, unless a restored section has that name.
+    /// Returns the first unused numeric mid, starting at the next section index.
     fn fresh_mid(&self) -> String {
         let is_free = |mid: &String| self.sections.iter().all(|section| section.mid != *mid);
         (self.sections.len()..)
             .map(|number| number.to_string())
             .find(is_free)
-            .expect("one of more numbers than sections is free")
+            .expect("an unbounded range has an unused mid")
     }
 
-    /// Takes the client's answer. `id` 0 stands for whatever is outstanding.
+    /// Applies the client's answer. An `id` of 0 matches any outstanding offer.
     ///
     /// # Errors
-    /// Why it cannot be used; the offer then stays outstanding.
+    /// The answer is malformed or does not match the offer, which then stays outstanding.
     pub fn handle_answer(
         &mut self,
         now: Instant,
         id: u32,
         sdp: impl Into<Parsed>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), NegotiationError> {
         if self.role != PeerRole::Subscriber {
-            return Err(Refusal::WrongDirection("answer"));
+            return Err(NegotiationError::WrongDirection("answer"));
         }
         match &self.outstanding {
             Some(offer) if id == offer.id || id == 0 => {}
-            _ => return Err(Refusal::NotOutstanding(id)),
+            _ => return Err(NegotiationError::NotOutstanding(id)),
         }
         let description = sdp.into().into_description()?;
         if description.sections.len() != self.sections.len() {
-            return Err(Refusal::SectionsVanished {
+            return Err(NegotiationError::SectionCount {
                 expected: self.sections.len(),
                 found: description.sections.len(),
             });
@@ -128,16 +128,16 @@ impl Negotiation {
         for (index, ours) in self.sections.iter().enumerate() {
             let theirs = description.section(&ours.mid, index);
             if theirs.is_none_or(|theirs| theirs.media != ours.media) {
-                return Err(Refusal::SectionChanged(index));
+                return Err(NegotiationError::SectionChanged(index));
             }
         }
         let remote = remote(&description)?;
         if remote.setup == Setup::ActPass {
-            return Err(Refusal::Role);
+            return Err(NegotiationError::Role);
         }
         let known = self.remote.as_ref();
         if known.is_some_and(|known| known.fingerprint != remote.fingerprint) {
-            return Err(Refusal::Certificate);
+            return Err(NegotiationError::Certificate);
         }
         self.remote = Some(remote);
         self.outstanding = None;
@@ -145,22 +145,28 @@ impl Negotiation {
             let section = &self.sections[index];
             let carried = !matches!(section.slot, Slot::Free { .. });
             if let Some(theirs) = description.section(&section.mid, index) {
-                self.take_answer(now, index, theirs);
+                self.apply_answered_section(now, index, theirs);
             }
             let section = &self.sections[index];
             if carried && matches!(section.slot, Slot::Free { .. }) {
-                self.resting.push((section.mid.clone(), now + REST));
+                self.reusable_at
+                    .push((section.mid.clone(), now + REUSE_DELAY));
             }
         }
-        self.note_missing_codecs();
+        self.record_missing_codecs();
         self.check_codecs(now);
         if self.pending().next().is_some() {
-            self.gather(now);
+            self.schedule_negotiation(now);
         }
         Ok(())
     }
 
-    pub(super) fn take_answer(&mut self, now: Instant, index: usize, theirs: &sdp::Section) {
+    pub(super) fn apply_answered_section(
+        &mut self,
+        now: Instant,
+        index: usize,
+        theirs: &sdp::Section,
+    ) {
         let section = &mut self.sections[index];
         let Some(kind) = section.media.kind() else {
             section.rejected = section.rejected || theirs.is_rejected();
@@ -177,24 +183,25 @@ impl Negotiation {
         section.rejected = section.rejected || theirs.is_rejected();
         let receives = !section.rejected && theirs.direction.receives();
         match &mut section.slot {
-            Slot::Bound(assignment) if receives => assignment.settled = true,
+            Slot::Bound(assignment) if receives => assignment.is_negotiated = true,
             Slot::Bound(assignment) => {
                 let track = assignment.track.clone();
                 section.slot = Slot::Free {
                     since: self.version,
                 };
                 if section.rejected {
-                    // It takes none of the codecs.
-                    self.give_up(now, &track);
+                    // The client supports none of the offered codecs.
+                    self.reject_unsupported(now, &track);
                 } else {
-                    self.wanted
+                    self.subscriptions
                         .iter_mut()
-                        .filter(|wanted| wanted.track == track)
-                        .for_each(|wanted| wanted.refused = true);
+                        .filter(|sub| sub.track == track)
+                        .for_each(|sub| sub.refused = true);
                 }
             }
             Slot::Draining => {
-                // Unsubscribed after the offer was written: the next one says so.
+                // If the track was unsubscribed after this offer, the section drains until the
+                // next.
                 if theirs.direction == Direction::Inactive || section.rejected {
                     section.slot = Slot::Free {
                         since: self.version,
@@ -205,18 +212,17 @@ impl Negotiation {
         }
     }
 
-    /// Whether anything was offered yet.
+    /// Returns whether an offer has been sent.
     pub fn has_offered(&self) -> bool {
         self.outstanding.is_some() || self.remote.is_some()
     }
 
-    /// Offers again, whatever is outstanding: the client comes back on a new signal connection and
-    /// the transport has new ICE credentials.
+    /// Discards any outstanding offer and schedules a new one, for an ICE restart after a resume.
     pub fn restart(&mut self, now: Instant) {
         if self.role == PeerRole::Subscriber {
             self.outstanding = None;
-            self.is_held = false;
-            self.negotiate_at = Some(now + GATHER);
+            self.awaiting_resume = false;
+            self.negotiate_at = Some(now + DEBOUNCE);
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Published tracks: which section carries which, and what its encodings are.
+//! Binds published tracks to media sections and derives their encodings.
 //!
-//! A publication and its section may come in either order. They belong together when the section's
-//! msid names one of the track's client ids; after a while of waiting, any section of the kind that
-//! nobody else claims will do. What the sections say becomes the track's [`TrackCodec`]s, into which
-//! the router's finds (SSRCs of layers that only packets reveal) are merged.
+//! A publication and its section may arrive in either order. They match if the section's msid
+//! equals one of the track's client ids (cids). After a delay, any unbound section of the same kind
+//! matches. The negotiated parameters and the SSRCs learned by the router form the track's
+//! [`TrackCodec`]s.
 
 use std::time::{Duration, Instant};
 
@@ -11,55 +11,54 @@ use flotilla_model::id::TrackSid;
 use flotilla_model::track::{Kind, Layer, Quality, Track, TrackCodec};
 use flotilla_model::unit::Size;
 
-use super::choice::Sound;
+use super::choice::OpusSettings;
 use super::{Negotiation, Section};
 use crate::forward::parameters::{ExtensionIds, Feedback, ReceiveCodec, ReceiveSection};
 use crate::peer::sdp::codec::{self, Accepted};
 use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::{Msid, SsrcPair};
 
-/// How long a publication and a section must both have waited before they are put together without
-/// a common id. Lower values risk joining a track with another's section whose own publication is
-/// still on its way through the log.
-const FALLBACK: Duration = Duration::from_millis(500);
+/// Delay before binding by media kind alone. A lower value risks taking the section of another
+/// track whose publication is not committed yet.
+const BIND_BY_KIND_DELAY: Duration = Duration::from_millis(500);
 
 /// A track that the peer publishes.
 #[derive(Debug)]
 pub(super) struct Publication {
     pub(super) track: Box<Track>,
     pub(super) since: Instant,
-    /// What was last reported of it.
+    /// The encodings last returned by `take_described`.
     described: Vec<TrackCodec>,
-    pub(super) home: Home,
+    pub(super) state: BindState,
 }
 
-/// Whether a publication has a section.
+/// Whether a publication is bound to a section.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Home {
-    /// Not yet.
-    Sought,
-    /// Yes. Without a section, the track has ended.
-    Found,
-    /// No longer: the client has ended the track. Only a section that names it brings it back.
-    Lost,
+pub(super) enum BindState {
+    /// Waiting for a section.
+    Pending,
+    /// Bound or superseded. If no section carries the track, it is reported as ended.
+    Bound,
+    /// The client ended the track. Only a section with its cid can bind it again.
+    Ended,
 }
 
-/// What a client sends on a section.
+/// The state of a section on which the client sends.
 #[derive(Debug)]
 pub(super) struct Receive {
     msid: Option<Msid>,
     pub(super) rids: Vec<String>,
     ssrcs: Vec<SsrcPair>,
     since: Instant,
-    /// Codecs that the client can send here.
+    /// The supported codecs in the client's offer.
     pub(super) offered: Vec<Accepted>,
-    /// MIME type of the one it was answered with.
+    /// MIME type of the codec selected in the answer.
     pub(super) agreed: Option<&'static str>,
-    /// How it was told to send sound.
-    pub(super) sound: Option<Sound>,
-    /// The track it carries and which of its codecs this is.
+    /// The Opus settings in the answer.
+    pub(super) opus: Option<OpusSettings>,
+    /// The bound track, with the index into its codecs.
     pub(super) binding: Option<Binding>,
-    /// Sources that packets revealed: rid, media, repair (0: unknown).
+    /// SSRCs learned from packets: rid, media SSRC and RTX SSRC (0 if unknown).
     learned: Vec<(String, u32, u32)>,
 }
 
@@ -67,7 +66,7 @@ pub(super) struct Receive {
 pub(super) struct Binding {
     pub(super) track: TrackSid,
     pub(super) codec: usize,
-    /// By a common id, not by kind alone.
+    /// Whether the match was by cid or mid, rather than by media kind.
     is_exact: bool,
 }
 
@@ -86,20 +85,20 @@ impl Receive {
             since: now,
             offered,
             agreed: None,
-            sound: None,
+            opus: None,
             binding: None,
             learned: Vec::new(),
         }
     }
 
-    /// Keeps what is known from an earlier offer of the same section: clients stop repeating rid
-    /// header extensions, so the sources that carried them must not be forgotten.
+    /// Copies state from the previous offer of this section. Learned SSRCs must survive, because
+    /// clients stop sending the rid header extension.
     pub(super) fn inherit(&mut self, known: &Self) {
         self.since = known.since;
         if self.cid() == known.cid() {
             self.binding.clone_from(&known.binding);
             self.agreed = known.agreed;
-            self.sound = known.sound;
+            self.opus = known.opus;
             self.learned = known
                 .learned
                 .iter()
@@ -136,7 +135,7 @@ impl Receive {
 }
 
 impl Negotiation {
-    /// Expects a track. Says `false` when the limit is reached.
+    /// Adds or updates a publication. Returns `false` if the track limit is reached.
     pub fn publish(&mut self, now: Instant, track: Box<Track>) -> bool {
         if let Some(known) = self.published.get_mut(&track.sid) {
             known.track = track;
@@ -145,7 +144,7 @@ impl Negotiation {
                 track,
                 since: now,
                 described: Vec::new(),
-                home: Home::Sought,
+                state: BindState::Pending,
             };
             self.published
                 .insert(publication.track.sid.clone(), publication);
@@ -153,13 +152,13 @@ impl Negotiation {
             return false;
         }
         self.bind(now);
-        if self.has_late_wish() {
-            self.gather(now);
+        if self.has_unapplied_preference() {
+            self.schedule_negotiation(now);
         }
         true
     }
 
-    /// Forgets a published track; its section stays, for another.
+    /// Removes a publication. Its section remains available for another track.
     pub fn unpublish(&mut self, now: Instant, track: &TrackSid) {
         if self.published.remove(track).is_some() {
             for receive in self.sections.iter_mut().filter_map(|s| s.receive.as_mut()) {
@@ -174,16 +173,16 @@ impl Negotiation {
         self.published.contains_key(track)
     }
 
-    /// Puts publications and sections together. Says whether anything changed.
+    /// Binds publications to sections. Returns whether any binding changed.
     pub(super) fn bind(&mut self, now: Instant) -> bool {
         let before = self.bindings();
-        // What a record from another node says holds until the client's next offer.
-        if self.is_held {
+        // After a takeover, the replicated track record applies until the client's next offer.
+        if self.awaiting_resume {
             self.bind_by_mid();
         }
         self.bind_by_id();
-        if self.is_held {
-            self.assume_sources();
+        if self.awaiting_resume {
+            self.restore_ssrcs();
         }
         self.bind_by_kind(now);
         before != self.bindings()
@@ -194,8 +193,8 @@ impl Negotiation {
         self.sections.iter().map(binding).collect()
     }
 
-    /// For tracks that were negotiated with another node: their record names the section. It does not
-    /// count if the section's msid names another track.
+    /// Binds restored tracks by the mid in their replicated record, unless the section's msid
+    /// matches another track.
     fn bind_by_mid(&mut self) {
         for index in 0..self.sections.len() {
             let section = &self.sections[index];
@@ -229,7 +228,7 @@ impl Negotiation {
                 continue;
             };
             if let Some(publication) = self.published.get_mut(&binding.track) {
-                publication.home = Home::Found;
+                publication.state = BindState::Bound;
             }
             if let Some(receive) = &mut self.sections[index].receive {
                 receive.binding = Some(binding);
@@ -237,15 +236,16 @@ impl Negotiation {
         }
     }
 
-    /// Takes the sources of layers from the record of a track: the client does not name them again.
-    fn assume_sources(&mut self) {
+    /// Restores layer SSRCs from the replicated track record, because the client no longer sends
+    /// rids.
+    fn restore_ssrcs(&mut self) {
         for receive in self.sections.iter_mut().filter_map(|s| s.receive.as_mut()) {
             let Some(binding) = &receive.binding else {
                 continue;
             };
             let publication = self.published.get(&binding.track);
             let codec = publication.and_then(|known| known.track.codecs.get(binding.codec));
-            // A section without layers that declares its source is right about it.
+            // Without simulcast, the SSRC declared in the SDP takes precedence.
             let is_declared = receive.rids.is_empty() && !receive.ssrcs.is_empty();
             let Some(codec) = codec.filter(|_| !is_declared) else {
                 continue;
@@ -269,7 +269,7 @@ impl Negotiation {
                 continue;
             };
             let kind = self.sections[index].media.kind();
-            // The newest of several publications with one client id is the one that is meant.
+            // If several publications share a cid, the newest wins.
             let found = self
                 .published
                 .values()
@@ -283,11 +283,11 @@ impl Negotiation {
             let Some((_, track, codec)) = found else {
                 continue;
             };
-            // The client has given up older publications with this id before it offered them: they end.
+            // Older unbound publications with this cid are superseded. `take_ended` reports them.
             for older in self.published.values_mut() {
                 let is_same = older.track.codecs.iter().any(|codec| codec.cid == cid);
-                if is_same && older.home == Home::Sought && older.track.sid != track {
-                    older.home = Home::Found;
+                if is_same && older.state == BindState::Pending && older.track.sid != track {
+                    older.state = BindState::Bound;
                 }
             }
             let binding = Binding {
@@ -296,12 +296,13 @@ impl Negotiation {
                 is_exact: true,
             };
             for other in self.sections.iter_mut().filter_map(|s| s.receive.as_mut()) {
-                other.binding.take_if(|held| {
-                    held.track == binding.track && (held.codec == binding.codec || !held.is_exact)
+                other.binding.take_if(|existing| {
+                    existing.track == binding.track
+                        && (existing.codec == binding.codec || !existing.is_exact)
                 });
             }
             if let Some(publication) = self.published.get_mut(&binding.track) {
-                publication.home = Home::Found;
+                publication.state = BindState::Bound;
             }
             if let Some(receive) = &mut self.sections[index].receive {
                 receive.binding = Some(binding);
@@ -309,13 +310,13 @@ impl Negotiation {
         }
     }
 
-    /// Second choice, for clients whose SDP does not name the track as they announced it.
+    /// Binds by media kind, as a fallback for clients whose msid differs from the announced cid.
     fn bind_by_kind(&mut self, now: Instant) {
         self.bind_at = None;
-        let mut homeless: Vec<(Instant, TrackSid, Kind)> = self
+        let mut unbound: Vec<(Instant, TrackSid, Kind)> = self
             .published
             .values()
-            .filter(|publication| publication.home == Home::Sought)
+            .filter(|publication| publication.state == BindState::Pending)
             .map(|publication| {
                 (
                     publication.since,
@@ -324,8 +325,8 @@ impl Negotiation {
                 )
             })
             .collect();
-        homeless.sort();
-        for (since, track, kind) in homeless {
+        unbound.sort();
+        for (since, track, kind) in unbound {
             let section = self.sections.iter_mut().find_map(|section| {
                 let is_kind = section.media.kind() == Some(kind) && !section.rejected;
                 section
@@ -336,10 +337,10 @@ impl Negotiation {
             let Some(receive) = section else {
                 continue;
             };
-            let ready = since.max(receive.since) + FALLBACK;
+            let ready = since.max(receive.since) + BIND_BY_KIND_DELAY;
             if ready <= now {
                 if let Some(publication) = self.published.get_mut(&track) {
-                    publication.home = Home::Found;
+                    publication.state = BindState::Bound;
                 }
                 receive.binding = Some(Binding {
                     track,
@@ -352,7 +353,7 @@ impl Negotiation {
         }
     }
 
-    /// Takes over what packets revealed of a track's sources.
+    /// Records the SSRCs that the router learned from a track's packets.
     pub fn learn(&mut self, track: &TrackSid, codecs: &[TrackCodec]) {
         for section in &mut self.sections {
             let Some(receive) = section.receive.as_mut() else {
@@ -391,16 +392,16 @@ impl Negotiation {
         }
     }
 
-    /// Tracks whose description changed since it was last asked for.
+    /// Returns the tracks whose encodings changed since the last call.
     pub fn take_described(&mut self) -> Vec<(TrackSid, Vec<TrackCodec>)> {
         let sections = &self.sections;
         let mut changed = Vec::new();
         for (sid, publication) in &mut self.published {
-            let carriers = carriers(sections, sid);
-            if carriers.is_empty() {
+            let bound_sections = bound_sections(sections, sid);
+            if bound_sections.is_empty() {
                 continue;
             }
-            let codecs = described_codecs(&publication.track, &carriers);
+            let codecs = described_codecs(&publication.track, &bound_sections);
             if codecs != publication.described {
                 publication.described.clone_from(&codecs);
                 changed.push((sid.clone(), codecs));
@@ -409,11 +410,12 @@ impl Negotiation {
         changed
     }
 
-    /// Tracks that lost their last section since this was last asked.
+    /// Returns the tracks that lost their last section since the last call.
     pub fn take_ended(&mut self) -> Vec<TrackSid> {
         let sections = &self.sections;
         let ended = |publication: &Publication| {
-            publication.home == Home::Found && carriers(sections, &publication.track.sid).is_empty()
+            publication.state == BindState::Bound
+                && bound_sections(sections, &publication.track.sid).is_empty()
         };
         let ended: Vec<TrackSid> = self
             .published
@@ -423,7 +425,7 @@ impl Negotiation {
             .collect();
         for sid in &ended {
             if let Some(publication) = self.published.get_mut(sid) {
-                publication.home = Home::Lost;
+                publication.state = BindState::Ended;
                 publication.described.clear();
             }
         }
@@ -432,26 +434,26 @@ impl Negotiation {
 }
 
 /// One section that carries a published track.
-struct Carrier {
-    /// Which of the track's codecs.
+struct BoundSection {
+    /// Index into the track's codecs.
     codec: usize,
     mid: String,
     mime: String,
     fmtp: String,
     cid: String,
     rids: Vec<String>,
-    /// Rid, media, repair; 0 unknown.
+    /// Rid, media SSRC and RTX SSRC (0 if unknown) of each layer.
     sources: Vec<(String, u32, u32)>,
 }
 
-fn carriers(sections: &[Section], track: &TrackSid) -> Vec<Carrier> {
+fn bound_sections(sections: &[Section], track: &TrackSid) -> Vec<BoundSection> {
     sections
         .iter()
-        .filter_map(|section| carrier(section, track))
+        .filter_map(|section| bound_section(section, track))
         .collect()
 }
 
-fn carrier(section: &Section, track: &TrackSid) -> Option<Carrier> {
+fn bound_section(section: &Section, track: &TrackSid) -> Option<BoundSection> {
     let receive = section.receive.as_ref().filter(|_| !section.rejected)?;
     let binding = receive
         .binding
@@ -466,7 +468,7 @@ fn carrier(section: &Section, track: &TrackSid) -> Option<Carrier> {
             .map(|pair| (String::new(), pair.ssrc, pair.repair.unwrap_or_default()));
         sources.extend(declared);
     }
-    Some(Carrier {
+    Some(BoundSection {
         codec: binding.codec,
         mid: section.mid.clone(),
         mime: mime.to_owned(),
@@ -477,34 +479,34 @@ fn carrier(section: &Section, track: &TrackSid) -> Option<Carrier> {
     })
 }
 
-/// A track's encodings: as announced, completed by what its sections say.
-fn described_codecs(track: &Track, carriers: &[Carrier]) -> Vec<TrackCodec> {
+/// Merges a track's announced encodings with the parameters negotiated in its sections.
+fn described_codecs(track: &Track, bound_sections: &[BoundSection]) -> Vec<TrackCodec> {
     let mut codecs = track.codecs.clone();
-    for carrier in carriers {
-        while codecs.len() <= carrier.codec {
+    for bound_section in bound_sections {
+        while codecs.len() <= bound_section.codec {
             codecs.push(TrackCodec {
                 mime: String::new(),
                 fmtp: String::new(),
-                cid: carrier.cid.clone(),
+                cid: bound_section.cid.clone(),
                 mid: String::new(),
                 layers: Vec::new(),
             });
         }
-        let codec = &mut codecs[carrier.codec];
-        codec.mime.clone_from(&carrier.mime);
-        codec.fmtp.clone_from(&carrier.fmtp);
-        codec.mid.clone_from(&carrier.mid);
+        let codec = &mut codecs[bound_section.codec];
+        codec.mime.clone_from(&bound_section.mime);
+        codec.fmtp.clone_from(&bound_section.fmtp);
+        codec.mid.clone_from(&bound_section.mid);
         codec.layers = match track.kind {
-            Kind::Audio => layers(&carrier.sources, std::iter::once((Quality::High, ""))),
-            Kind::Video if carrier.rids.is_empty() => {
+            Kind::Audio => layers(&bound_section.sources, std::iter::once((Quality::High, ""))),
+            Kind::Video if bound_section.rids.is_empty() => {
                 let announced = codec.layers.iter().map(|layer| layer.quality);
                 let quality = announced.max().unwrap_or(Quality::High);
-                let found = layers(&carrier.sources, std::iter::once((quality, "")));
+                let found = layers(&bound_section.sources, std::iter::once((quality, "")));
                 sized(found, track, &codec.layers)
             }
             Kind::Video => {
-                let rids = qualities(&carrier.rids, &codec.layers);
-                let found = layers(&carrier.sources, rids.into_iter());
+                let rids = qualities(&bound_section.rids, &codec.layers);
+                let found = layers(&bound_section.sources, rids.into_iter());
                 sized(found, track, &codec.layers)
             }
         };
@@ -530,10 +532,10 @@ fn layers<'a>(
     .collect()
 }
 
-/// Which quality each rid serves, lowest first: as the publisher announced it, else by LiveKit's
-/// names, else by the order of the section, in which unnamed layers rise.
+/// Maps rids to qualities, lowest first. Uses the announced layers, then LiveKit's rids (`q`, `h`,
+/// `f`). If any rid is unknown, assumes that the SDP lists them in ascending quality.
 fn qualities<'a>(rids: &'a [String], announced: &[Layer]) -> Vec<(Quality, &'a str)> {
-    const RISING: [Quality; 3] = [Quality::Low, Quality::Medium, Quality::High];
+    const ASCENDING: [Quality; 3] = [Quality::Low, Quality::Medium, Quality::High];
     let by_name = |rid: &str| match rid {
         "q" => Some(Quality::Low),
         "h" => Some(Quality::Medium),
@@ -552,13 +554,13 @@ fn qualities<'a>(rids: &'a [String], announced: &[Layer]) -> Vec<(Quality, &'a s
             .filter_map(|rid| Some((known(rid)?, rid.as_str())))
             .collect()
     } else {
-        // With fewer than three layers the top one is high.
-        let skip = RISING.len().saturating_sub(rids.len());
-        let rising = RISING
+        // A single layer is `High`. Several layers count up from `Low`.
+        let skip = ASCENDING.len().saturating_sub(rids.len());
+        let ascending = ASCENDING
             .into_iter()
             .skip(if rids.len() == 1 { skip } else { 0 });
         rids.iter()
-            .zip(rising)
+            .zip(ascending)
             .map(|(rid, quality)| (quality, rid.as_str()))
             .collect()
     };
@@ -566,7 +568,8 @@ fn qualities<'a>(rids: &'a [String], announced: &[Layer]) -> Vec<(Quality, &'a s
     found
 }
 
-/// Fills in sizes and rates: as announced for the quality, else halved per step from the track's.
+/// Copies sizes and bitrates from the announced layers. A missing size is the track's size, halved
+/// for each layer below the top.
 fn sized(mut layers: Vec<Layer>, track: &Track, announced: &[Layer]) -> Vec<Layer> {
     let count = layers.len();
     for (index, layer) in layers.iter_mut().enumerate() {
@@ -588,7 +591,7 @@ fn sized(mut layers: Vec<Layer>, track: &Track, announced: &[Layer]) -> Vec<Laye
     layers
 }
 
-/// A section as the router receives it; `None` if no published track is on it.
+/// Returns the router's parameters for a section, or `None` if no published track is bound to it.
 pub(super) fn receive_section(section: &Section) -> Option<ReceiveSection> {
     let receive = section.receive.as_ref().filter(|_| !section.rejected)?;
     let binding = receive.binding.as_ref()?;
@@ -639,7 +642,7 @@ pub(super) fn receive_section(section: &Section) -> Option<ReceiveSection> {
     })
 }
 
-/// Agreed extensions in the router's terms.
+/// Converts negotiated header extensions to the router's id table.
 pub(super) fn extension_ids(extensions: &[(Extension, u8)]) -> ExtensionIds {
     let mut ids = ExtensionIds::default();
     for (extension, id) in extensions {

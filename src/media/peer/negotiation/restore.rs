@@ -1,13 +1,12 @@
-//! Continues what a client agreed on with another node: its sections stay as they are.
+//! Restores the negotiated sections of a connection after a takeover.
 //!
-//! The client brings the last offer and answer of the connection. What the former home wrote of them
-//! names the tracks it sent (`a=msid`), so that each keeps its section; those are `Bound` at once,
-//! and released if nobody subscribes to them for a while. Of what the client publishes the record of
-//! the track knows section and sources (`publish.rs`). Everything in the descriptions is the client's
-//! word: it can spoil its own connection with it, no more.
+//! The inputs are the connection's last offer and answer. The previous home's `a=msid` lines
+//! identify the tracks that it sent. Each keeps its section, which is released if no subscription
+//! follows. Published tracks get their mids and SSRCs from replicated state (`publish.rs`). The
+//! descriptions are untrusted, but can only affect the client's own connection.
 //!
-//! Until the client is back nothing is offered or asked for: to a v0 subscriber before
-//! [`Negotiation::restart`], of a v1 client before its next offer.
+//! Negotiation is suspended until [`Negotiation::restart`] (v0 subscriber) or the client's next
+//! offer.
 
 use std::time::{Duration, Instant};
 
@@ -15,23 +14,22 @@ use flotilla_model::id::TrackSid;
 use flotilla_model::track::Kind;
 use rand::Rng;
 
-use super::{Assignment, Limits, Negotiation, Refusal, Section, Slot, remote};
+use super::{Assignment, Limits, Negotiation, NegotiationError, Section, Slot, remote};
 use crate::command::PeerRole;
 use crate::peer::dtls::Fingerprint;
 use crate::peer::sdp::{self, Description, Direction, Media, Msid, Parsed, codec, extension};
 use crate::takeover::snapshot::SentStream;
 
-/// How long a section waits for a subscription to the track that it carried. Subscriptions come with
-/// the connection or a moment later; a higher value leaves the sections of tracks that are gone
-/// alone for longer.
-const CLAIM_PATIENCE: Duration = Duration::from_secs(1);
-/// How long the client of a connection that goes on without its knowing may take to find out. Longer than
-/// anybody may be without a signal connection.
-const ABSENCE_MAX: Duration = Duration::from_secs(300);
+/// How long a restored section waits for a subscription to its track. A higher value delays
+/// releasing the sections of removed tracks.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long restored sections wait for the client to resume after a transparent takeover. Exceeds
+/// the time that a participant may stay without a signal connection.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The certificate that a client was shown, as the server's description of the two says.
+/// Returns the server's certificate fingerprint from an offer/answer pair.
 #[must_use]
-pub fn shown_fingerprint(role: PeerRole, offer: &Parsed, answer: &Parsed) -> Option<Fingerprint> {
+pub fn server_fingerprint(role: PeerRole, offer: &Parsed, answer: &Parsed) -> Option<Fingerprint> {
     let ours = match role {
         PeerRole::Subscriber => offer,
         PeerRole::Single | PeerRole::Publisher => answer,
@@ -40,11 +38,11 @@ pub fn shown_fingerprint(role: PeerRole, offer: &Parsed, answer: &Parsed) -> Opt
 }
 
 impl Negotiation {
-    /// Continues a connection. `descriptions`: the last offer and answer. `used`: SSRCs that must
-    /// not be sent under again.
+    /// Restores a negotiation from its last offer and answer. `used` lists SSRCs that must not be
+    /// reused.
     ///
     /// # Errors
-    /// Why the descriptions cannot be used.
+    /// The descriptions are malformed or do not match each other.
     pub fn restore(
         now: Instant,
         role: PeerRole,
@@ -52,31 +50,31 @@ impl Negotiation {
         descriptions: Option<(Parsed, Parsed)>,
         used: &[u32],
         rng: &mut impl Rng,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, NegotiationError> {
         let mut this = Self::new(now, role, limits, rng);
-        this.used_elsewhere = used.to_vec();
-        this.is_held = true;
-        // The former home asked for them.
-        this.asked_for = limits.sections_max;
+        this.reserved_ssrcs = used.to_vec();
+        this.awaiting_resume = true;
+        // The previous home may have requested any number of sections.
+        this.requested_sections_max = limits.sections_max;
         this.negotiate_at = None;
         if let Some((offer, answer)) = descriptions {
             match role {
-                // Its next offer says everything, and no track is sent to it.
+                // A publisher receives no tracks, and its next offer has all needed state.
                 PeerRole::Publisher => {}
                 PeerRole::Subscriber => this.restore_offered(now, offer, answer, rng)?,
                 PeerRole::Single => this.restore_answered(now, offer, answer, rng)?,
             }
             this.version = 1;
-            this.claim_by = Some(now + CLAIM_PATIENCE);
+            this.claim_deadline = Some(now + CLAIM_TIMEOUT);
         }
         Ok(this)
     }
 
-    /// Continues a connection whose client does not know that its home is another: what it was told of
-    /// `streams` still holds, and they may flow.
+    /// Restores a negotiation without involving the client. `streams` keep their SSRCs and can be
+    /// sent immediately.
     ///
     /// # Errors
-    /// Why the descriptions cannot be used.
+    /// The descriptions are malformed or do not match each other.
     pub fn restore_with_ssrcs(
         now: Instant,
         role: PeerRole,
@@ -84,7 +82,7 @@ impl Negotiation {
         (offer, answer): (Parsed, Parsed),
         (used, streams): (&[u32], &[SentStream]),
         rng: &mut impl Rng,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, NegotiationError> {
         let from_client = if role == PeerRole::Subscriber {
             &answer
         } else {
@@ -106,16 +104,16 @@ impl Negotiation {
             {
                 assignment.ssrc = stream.ssrc;
                 assignment.rtx_ssrc = stream.repair_ssrc;
-                assignment.settled = true;
+                assignment.is_negotiated = true;
             }
         }
-        // Subscriptions that are not gone on with come with the client.
-        this.claim_by = Some(now + ABSENCE_MAX);
+        // The remaining subscriptions arrive only when the client resumes.
+        this.claim_deadline = Some(now + RESUME_TIMEOUT);
         Ok(this)
     }
 
-    /// The client of a connection that [`Self::restore_with_ssrcs`] went on with is back, with these descriptions
-    /// (none: not told). Says whether it has the same sections.
+    /// Handles the client's resume after a transparent takeover. Returns whether its descriptions,
+    /// if any, have the same sections as the restored state.
     #[must_use]
     pub fn resume_restored(
         &mut self,
@@ -128,7 +126,7 @@ impl Negotiation {
                 theirs.eq(self.sections.iter().map(|section| &section.mid))
             })
         });
-        self.claim_by = Some(now + CLAIM_PATIENCE);
+        self.claim_deadline = Some(now + CLAIM_TIMEOUT);
         has_same
     }
 
@@ -142,19 +140,19 @@ impl Negotiation {
             })
     }
 
-    /// v0 subscriber: the offer is the former home's. The answer may lack its last sections if the
-    /// client was still working on it.
+    /// Restores a v0 subscriber from the previous home's offer. The answer may lack the last
+    /// sections, if the client had not answered that offer yet.
     fn restore_offered(
         &mut self,
         now: Instant,
         offer: Parsed,
         answer: Parsed,
         rng: &mut impl Rng,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), NegotiationError> {
         let (offer, answer) = (offer.into_description()?, answer.into_description()?);
         self.check_sections(&offer)?;
         if answer.sections.len() > offer.sections.len() {
-            return Err(Refusal::SectionsVanished {
+            return Err(NegotiationError::SectionCount {
                 expected: answer.sections.len(),
                 found: offer.sections.len(),
             });
@@ -165,69 +163,69 @@ impl Negotiation {
             let theirs = answer.section(&ours.mid, index);
             let msid = ours.msid.clone().filter(|_| ours.direction.sends());
             self.sections.push(offered_section(ours));
-            self.assume(index, msid, rng);
+            self.restore_assignment(index, msid, rng);
             if let Some(theirs) = theirs {
-                self.take_answer(now, index, theirs);
+                self.apply_answered_section(now, index, theirs);
             }
-            // The client has not been told the new SSRC.
+            // The new SSRC has not been signaled to the client yet.
             if let Slot::Bound(assignment) = &mut self.sections[index].slot {
-                assignment.settled = false;
+                assignment.is_negotiated = false;
             }
         }
         Ok(())
     }
 
-    /// v1: the offer is the client's, and is taken as if it came again.
+    /// Restores a connection on which the client offers, by applying its last offer again.
     fn restore_answered(
         &mut self,
         now: Instant,
         offer: Parsed,
         answer: Parsed,
         rng: &mut impl Rng,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), NegotiationError> {
         let offer = self.read_offer(offer)?.into_description();
         let answer = answer.into_description()?;
         self.check_sections(&offer)?;
         if answer.sections.len() != offer.sections.len() {
-            return Err(Refusal::SectionsVanished {
+            return Err(NegotiationError::SectionCount {
                 expected: offer.sections.len(),
                 found: answer.sections.len(),
             });
         }
         check_answer(&offer, &answer)?;
-        self.take_over_all(now, offer);
+        self.apply_offer(now, offer);
         for index in 0..self.sections.len() {
             let ours = answer.section(&self.sections[index].mid, index);
             if let Some(ours) = ours {
-                self.keep_codecs(index, ours);
+                self.restore_codecs(index, ours);
             }
             let msid = ours.filter(|ours| ours.direction.sends());
-            self.assume(index, msid.and_then(|ours| ours.msid.clone()), rng);
+            self.restore_assignment(index, msid.and_then(|ours| ours.msid.clone()), rng);
         }
         Ok(())
     }
 
-    fn check_sections(&self, description: &Description) -> Result<(), Refusal> {
+    fn check_sections(&self, description: &Description) -> Result<(), NegotiationError> {
         let sections = &description.sections;
         if sections.is_empty() {
-            return Err(Refusal::Empty);
+            return Err(NegotiationError::Empty);
         }
         if sections.len() > self.limits.sections_max {
-            return Err(Refusal::TooManySections(self.limits.sections_max));
+            return Err(NegotiationError::TooManySections(self.limits.sections_max));
         }
         for (index, section) in sections.iter().enumerate() {
             let is_repeated = sections[..index]
                 .iter()
                 .any(|other| other.mid == section.mid);
             if is_repeated {
-                return Err(Refusal::SectionChanged(index));
+                return Err(NegotiationError::SectionChanged(index));
             }
         }
         Ok(())
     }
 
-    /// The former home sent a track on this section.
-    fn assume(&mut self, index: usize, msid: Option<Msid>, rng: &mut impl Rng) {
+    /// Assigns a section to the track that the previous home sent on it, with new SSRCs.
+    fn restore_assignment(&mut self, index: usize, msid: Option<Msid>, rng: &mut impl Rng) {
         let Some(msid) = msid.filter(|msid| !msid.track.is_empty()) else {
             return;
         };
@@ -246,15 +244,15 @@ impl Negotiation {
             stream: msid.stream,
             ssrc,
             rtx_ssrc,
-            settled: false,
+            is_negotiated: false,
         });
     }
 
-    /// The kind of a track that had a section at the former home: it can be subscribed to before
-    /// anything else is known of it.
+    /// Returns the media kind of a track's restored section. This allows subscribing before the
+    /// track's metadata arrives.
     #[must_use]
-    pub fn assumed_kind(&self, track: &TrackSid) -> Option<Kind> {
-        self.claim_by?;
+    pub fn restored_kind(&self, track: &TrackSid) -> Option<Kind> {
+        self.claim_deadline?;
         self.sections
             .iter()
             .find(|section| {
@@ -263,40 +261,42 @@ impl Negotiation {
             .and_then(|section| section.media.kind())
     }
 
-    /// Nobody subscribed to what these sections carried: the client is to be told.
+    /// After the claim deadline, releases the restored sections that have no subscription.
     pub(super) fn release_unclaimed(&mut self, now: Instant) {
-        if self.claim_by.is_none_or(|at| now < at) {
+        if self.claim_deadline.is_none_or(|at| now < at) {
             return;
         }
-        self.claim_by = None;
-        let wanted = &self.wanted;
+        self.claim_deadline = None;
+        let subscriptions = &self.subscriptions;
         let mut is_released = false;
         for section in &mut self.sections {
             if let Slot::Bound(assignment) = &section.slot
-                && wanted.iter().all(|wanted| wanted.track != assignment.track)
+                && subscriptions
+                    .iter()
+                    .all(|sub| sub.track != assignment.track)
             {
                 section.slot = Slot::Draining;
                 is_released = true;
             }
         }
         if is_released {
-            self.gather(now);
+            self.schedule_negotiation(now);
         }
     }
 }
 
-/// Each section of the answer is one of the offer.
-fn check_answer(offer: &Description, answer: &Description) -> Result<(), Refusal> {
+/// Checks that each answered section matches an offered section in mid and media type.
+fn check_answer(offer: &Description, answer: &Description) -> Result<(), NegotiationError> {
     for (index, answered) in answer.sections.iter().enumerate() {
         let offered = offer.section(&answered.mid, index);
         if offered.is_none_or(|offered| offered.media != answered.media) {
-            return Err(Refusal::SectionChanged(index));
+            return Err(NegotiationError::SectionChanged(index));
         }
     }
     Ok(())
 }
 
-/// A section of the former home's offer.
+/// Converts a section of the previous home's offer.
 fn offered_section(ours: sdp::Section) -> Section {
     let kind = ours.media.kind();
     let codecs = kind
@@ -327,7 +327,7 @@ fn offered_section(ours: sdp::Section) -> Section {
         codecs,
         extensions,
         receive: None,
-        // It may have carried a track.
+        // Nonzero, because the section may have carried a track before the takeover.
         slot: Slot::Free { since: 1 },
     }
 }

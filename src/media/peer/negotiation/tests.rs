@@ -1,4 +1,4 @@
-//! Offers and answers without a network: what sections carry, when, and what is asked for.
+//! Tests of SDP negotiation: section assignment, publication binding and offer validation.
 
 use std::net::SocketAddr;
 
@@ -17,8 +17,8 @@ use crate::peer::sdp::{self, Description};
 mod codecs;
 mod subscriber;
 
-/// A negotiation with everything it needs, on a clock of its own.
-struct Bench {
+/// A negotiation with a virtual clock and a seeded random generator.
+struct Fixture {
     now: Instant,
     rng: ChaCha12Rng,
     negotiation: Negotiation,
@@ -41,7 +41,7 @@ fn local() -> Local<'static> {
     }
 }
 
-impl Bench {
+impl Fixture {
     fn new(role: PeerRole) -> Self {
         let mut rng = ChaCha12Rng::from_seed([3; 32]);
         let now = crate::test_epoch();
@@ -53,7 +53,7 @@ impl Bench {
         }
     }
 
-    fn offer(&mut self, sdp: &str) -> (Description, Written) {
+    fn offer(&mut self, sdp: &str) -> (Description, LocalDescription) {
         let offer = self
             .negotiation
             .read_offer(sdp)
@@ -82,13 +82,13 @@ impl Bench {
             .unsubscribe(self.now, &TrackSid::from(track));
     }
 
-    /// Lets a moment pass, enough for changes to gather.
+    /// Advances the clock past the debounce delay and polls.
     fn due(&mut self) -> Option<Due> {
         self.now += Duration::from_millis(20);
         self.negotiation.poll_due(self.now)
     }
 
-    /// Lets time pass until the next offer is due.
+    /// Advances the clock until the next offer is due.
     fn await_offer(&mut self) {
         while self.negotiation.poll_due(self.now) != Some(Due::Offer) {
             let at = self.negotiation.deadline().expect("an offer to come");
@@ -96,7 +96,7 @@ impl Bench {
         }
     }
 
-    fn write_offer(&mut self) -> (u32, Description, Written) {
+    fn write_offer(&mut self) -> (u32, Description, LocalDescription) {
         let (id, written) = self
             .negotiation
             .write_offer(self.now, &local(), &mut self.rng);
@@ -139,7 +139,7 @@ const JS_VIDEO_CID: &str = "1c40ce2e-9acf-467d-b58f-8595be7a2456";
 const JS_AUDIO_CID: &str = "bb08be43-dfa6-4423-9113-aa30e25b48f5";
 
 #[test]
-fn every_captured_offer_is_answered_in_kind() {
+fn every_captured_offer_gets_a_matching_answer() {
     for (name, sdp) in captures::ALL
         .iter()
         .filter(|(name, _)| name.ends_with("offer"))
@@ -149,9 +149,9 @@ fn every_captured_offer_is_answered_in_kind() {
         } else {
             PeerRole::Single
         };
-        let mut bench = Bench::new(role);
+        let mut fixture = Fixture::new(role);
         let offer = sdp::parse(sdp).expect("a capture");
-        let (answer, written) = bench.offer(sdp);
+        let (answer, written) = fixture.offer(sdp);
         assert!(answer.ice_lite, "{name}");
         assert_eq!(answer.bundle, offer.bundle, "{name}");
         assert_eq!(
@@ -189,7 +189,8 @@ fn every_captured_offer_is_answered_in_kind() {
                 );
             }
             if theirs.media == Media::Audio {
-                // RED is sent to clients; they send it if the track asks for it.
+                // Receiving sections list RED. Publishing sections list it only if the track
+                // requests it.
                 let formats = if theirs.direction.sends() {
                     &["111"][..]
                 } else {
@@ -204,9 +205,9 @@ fn every_captured_offer_is_answered_in_kind() {
 }
 
 #[test]
-fn simulcast_is_agreed_to_in_the_offered_order() {
-    let mut bench = Bench::new(PeerRole::Single);
-    let (_, written) = bench.offer(captures::PY_V1_BOTH);
+fn answer_keeps_the_offered_simulcast_order() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    let (_, written) = fixture.offer(captures::PY_V1_BOTH);
     assert!(
         written
             .sdp
@@ -215,21 +216,21 @@ fn simulcast_is_agreed_to_in_the_offered_order() {
 }
 
 #[test]
-fn a_subscribed_track_takes_a_spare_section() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench.offer(captures::JS_V1_JOIN);
-    assert_eq!(bench.due(), None);
-    bench.subscribe("TR_VC1", Kind::Video);
-    bench.subscribe("TR_AM1", Kind::Audio);
+fn subscription_uses_a_spare_section() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.offer(captures::JS_V1_JOIN);
+    assert_eq!(fixture.due(), None);
+    fixture.subscribe("TR_VC1", Kind::Video);
+    fixture.subscribe("TR_AM1", Kind::Audio);
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 0 })
     );
-    assert!(bench.negotiation.send_sections().is_empty());
-    // One wish at a time, whatever else comes.
-    bench.subscribe("TR_VC2", Kind::Video);
-    assert_eq!(bench.due(), None);
-    let (answer, written) = bench.offer(captures::JS_V1_JOIN);
+    assert!(fixture.negotiation.send_sections().is_empty());
+    // Only one section request is outstanding at a time.
+    fixture.subscribe("TR_VC2", Kind::Video);
+    assert_eq!(fixture.due(), None);
+    let (answer, written) = fixture.offer(captures::JS_V1_JOIN);
     let expected: BTreeMap<String, TrackSid> = [("0", "TR_AM1"), ("3", "TR_VC1"), ("4", "TR_VC2")]
         .map(|(mid, track)| (mid.to_owned(), track.into()))
         .into();
@@ -241,7 +242,7 @@ fn a_subscribed_track_takes_a_spare_section() {
         (msid.stream.as_str(), msid.track.as_str()),
         ("PA_bob|TR_VC1", "TR_VC1")
     );
-    let sent = bench.negotiation.send_sections();
+    let sent = fixture.negotiation.send_sections();
     assert_eq!(sent.len(), 3);
     let video = sent
         .iter()
@@ -255,64 +256,64 @@ fn a_subscribed_track_takes_a_spare_section() {
     assert_eq!((video.ssrc, Some(video.rtx_ssrc)), (pair.ssrc, pair.repair));
     assert_eq!(video.extensions.mid, Some(4));
     assert_eq!(video.extensions.twcc, None);
-    assert_eq!(bench.due(), None);
+    assert_eq!(fixture.due(), None);
     // An identical offer gets the same answer.
-    let (again, _) = bench.offer(captures::JS_V1_JOIN);
+    let (again, _) = fixture.offer(captures::JS_V1_JOIN);
     assert_eq!(again, answer);
 }
 
 #[test]
-fn more_sections_are_asked_for_once_and_again_after_a_while() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench.offer(captures::PY_V1_JOIN);
+fn section_request_is_repeated_only_after_its_timeout() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.offer(captures::PY_V1_JOIN);
     for index in 0..5 {
-        bench.subscribe(&format!("TR_VC{index}"), Kind::Video);
+        fixture.subscribe(&format!("TR_VC{index}"), Kind::Video);
     }
-    bench.subscribe("TR_AM0", Kind::Audio);
+    fixture.subscribe("TR_AM0", Kind::Audio);
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 2 })
     );
-    // An offer that was under way fills the spare ones, and does not start a second wish.
-    let (_, written) = bench.offer(captures::PY_V1_JOIN);
+    // An offer already in flight fills the spare sections and triggers no second request.
+    let (_, written) = fixture.offer(captures::PY_V1_JOIN);
     assert_eq!(written.mid_to_track.len(), 4);
-    assert_eq!(bench.due(), None);
-    bench.now += SECTIONS_PATIENCE;
+    assert_eq!(fixture.due(), None);
+    fixture.now += SECTIONS_TIMEOUT;
     assert!(
-        bench
+        fixture
             .negotiation
             .deadline()
-            .is_some_and(|at| at <= bench.now)
+            .is_some_and(|at| at <= fixture.now)
     );
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 2 })
     );
-    assert_eq!(bench.due(), None);
+    assert_eq!(fixture.due(), None);
 }
 
 #[test]
 fn a_section_is_inactive_once_before_it_carries_another_track() {
-    let mut bench = Bench::new(PeerRole::Single);
+    let mut fixture = Fixture::new(PeerRole::Single);
     for (index, kind) in [Kind::Video; 3].into_iter().enumerate() {
-        bench.subscribe(&format!("TR_VC{index}"), kind);
+        fixture.subscribe(&format!("TR_VC{index}"), kind);
     }
-    bench.offer(captures::JS_V1_JOIN);
-    let first = bench.negotiation.send_sections();
+    fixture.offer(captures::JS_V1_JOIN);
+    let first = fixture.negotiation.send_sections();
     assert_eq!(first.len(), 3);
-    bench.unsubscribe("TR_VC1");
-    bench.subscribe("TR_VC9", Kind::Video);
-    assert_eq!(bench.negotiation.send_sections().len(), 2);
-    // The section that drains is not spare yet.
+    fixture.unsubscribe("TR_VC1");
+    fixture.subscribe("TR_VC9", Kind::Video);
+    assert_eq!(fixture.negotiation.send_sections().len(), 2);
+    // A draining section cannot be reused yet.
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 1 })
     );
-    let (answer, written) = bench.offer(captures::JS_V1_JOIN);
+    let (answer, written) = fixture.offer(captures::JS_V1_JOIN);
     assert_eq!(answer.sections[4].direction, Direction::Inactive);
     assert!(answer.sections[4].msid.is_none());
     assert!(!written.mid_to_track.contains_key("4"));
-    let (answer, written) = bench.offer(captures::JS_V1_JOIN);
+    let (answer, written) = fixture.offer(captures::JS_V1_JOIN);
     assert_eq!(written.mid_to_track.get("4"), Some(&"TR_VC9".into()));
     let fresh = answer.sections[4].ssrcs[0].ssrc;
     assert!(
@@ -323,55 +324,55 @@ fn a_section_is_inactive_once_before_it_carries_another_track() {
 }
 
 #[test]
-fn a_codec_the_client_lacks_is_not_asked_for() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench.offer(captures::JS_V1_JOIN);
+fn unsupported_codec_triggers_no_section_request() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.offer(captures::JS_V1_JOIN);
     let sid = TrackSid::from("TR_VC1");
-    bench.negotiation.subscribe(
-        bench.now,
+    fixture.negotiation.subscribe(
+        fixture.now,
         &sid,
         "PA_x|TR_VC1",
         Kind::Video,
         Some(Format::Vp9),
     );
-    assert_eq!(bench.due(), Some(Due::CodecUnsupported(sid)));
-    assert_eq!(bench.due(), None);
-    bench.offer(captures::JS_V1_JOIN);
-    assert!(bench.negotiation.send_sections().is_empty());
-    assert_eq!(bench.due(), None);
+    assert_eq!(fixture.due(), Some(Due::CodecUnsupported(sid)));
+    assert_eq!(fixture.due(), None);
+    fixture.offer(captures::JS_V1_JOIN);
+    assert!(fixture.negotiation.send_sections().is_empty());
+    assert_eq!(fixture.due(), None);
 }
 
 #[test]
-fn a_codec_known_late_chooses_the_payload_type_without_another_answer() {
-    let mut bench = Bench::new(PeerRole::Single);
+fn late_codec_selects_payload_type_without_renegotiation() {
+    let mut fixture = Fixture::new(PeerRole::Single);
     let sid = TrackSid::from("TR_VC1");
-    bench
+    fixture
         .negotiation
-        .subscribe(bench.now, &sid, "PA_x|TR_VC1", Kind::Video, None);
-    let (_, written) = bench.offer(captures::JS_V1_JOIN);
+        .subscribe(fixture.now, &sid, "PA_x|TR_VC1", Kind::Video, None);
+    let (_, written) = fixture.offer(captures::JS_V1_JOIN);
     assert_eq!(written.mid_to_track.len(), 1);
-    assert!(bench.negotiation.send_sections().is_empty());
+    assert!(fixture.negotiation.send_sections().is_empty());
     let h264 = Format::from_mime("video/h264", "packetization-mode=1;profile-level-id=42e01f");
     assert!(
-        bench
+        fixture
             .negotiation
-            .set_format(bench.now, &sid, h264.expect("H.264"))
+            .set_format(fixture.now, &sid, h264.expect("H.264"))
     );
-    let sent = bench.negotiation.send_sections();
+    let sent = fixture.negotiation.send_sections();
     assert_eq!((sent[0].pt, sent[0].rtx_pt), (108, Some(109)));
 }
 
 #[test]
-fn publications_and_sections_meet_in_either_order() {
+fn publication_binds_before_or_after_its_offer() {
     let all = [Quality::Low, Quality::Medium, Quality::High];
-    let mut bench = Bench::new(PeerRole::Single);
+    let mut fixture = Fixture::new(PeerRole::Single);
     let video = track("TR_VC", Kind::Video, JS_VIDEO_CID, &all);
-    assert!(bench.negotiation.publish(bench.now, video));
-    bench.offer(captures::JS_V1_BOTH);
+    assert!(fixture.negotiation.publish(fixture.now, video));
+    fixture.offer(captures::JS_V1_BOTH);
     let audio = track("TR_AM", Kind::Audio, JS_AUDIO_CID, &[]);
-    assert_eq!(bench.negotiation.receive_sections().len(), 1);
-    assert!(bench.negotiation.publish(bench.now, audio));
-    let received = bench.negotiation.receive_sections();
+    assert_eq!(fixture.negotiation.receive_sections().len(), 1);
+    assert!(fixture.negotiation.publish(fixture.now, audio));
+    let received = fixture.negotiation.receive_sections();
     assert_eq!(received.len(), 2);
     assert_eq!(
         (received[0].mid.as_str(), received[0].track.as_str()),
@@ -383,7 +384,7 @@ fn publications_and_sections_meet_in_either_order() {
     assert_eq!(received[0].codecs.len(), 1);
     assert_eq!(received[1].ssrcs, [(2_480_357_381, None)]);
     assert_eq!(received[1].extensions.audio_level, Some(1));
-    let described: BTreeMap<_, _> = bench.negotiation.take_described().into_iter().collect();
+    let described: BTreeMap<_, _> = fixture.negotiation.take_described().into_iter().collect();
     let codec = &described[&"TR_VC".into()][0];
     assert_eq!(
         (codec.mime.as_str(), codec.mid.as_str()),
@@ -406,27 +407,27 @@ fn publications_and_sections_meet_in_either_order() {
     let codec = &described[&"TR_AM".into()][0];
     assert_eq!(codec.layers[0].ssrc, 2_480_357_381);
     assert!(codec.fmtp.contains("useinbandfec=1"));
-    assert!(bench.negotiation.take_described().is_empty());
+    assert!(fixture.negotiation.take_described().is_empty());
 }
 
 #[test]
-fn a_track_that_is_published_anew_before_its_offer_ends() {
-    let mut bench = Bench::new(PeerRole::Single);
+fn republishing_a_cid_ends_the_older_unbound_track() {
+    let mut fixture = Fixture::new(PeerRole::Single);
     for sid in ["TR_VC1", "TR_VC2"] {
         let video = track(sid, Kind::Video, JS_VIDEO_CID, &[]);
-        bench.negotiation.publish(bench.now, video);
-        bench.now += Duration::from_millis(100);
+        fixture.negotiation.publish(fixture.now, video);
+        fixture.now += Duration::from_millis(100);
     }
-    assert!(bench.negotiation.take_ended().is_empty());
-    bench.offer(captures::JS_V1_VIDEO);
-    assert_eq!(bench.negotiation.take_ended(), ["TR_VC1".into()]);
-    let received = bench.negotiation.receive_sections();
+    assert!(fixture.negotiation.take_ended().is_empty());
+    fixture.offer(captures::JS_V1_VIDEO);
+    assert_eq!(fixture.negotiation.take_ended(), ["TR_VC1".into()]);
+    let received = fixture.negotiation.receive_sections();
     assert_eq!(received[0].track, "TR_VC2".into());
 }
 
 #[test]
-fn sources_found_in_packets_survive_further_offers() {
-    let mut bench = Bench::new(PeerRole::Single);
+fn learned_ssrcs_survive_renegotiation() {
+    let mut fixture = Fixture::new(PeerRole::Single);
     let sid = TrackSid::from("TR_VC");
     let video = track(
         "TR_VC",
@@ -434,19 +435,19 @@ fn sources_found_in_packets_survive_further_offers() {
         JS_VIDEO_CID,
         &[Quality::Low, Quality::High],
     );
-    bench.negotiation.publish(bench.now, video);
-    bench.offer(captures::JS_V1_VIDEO);
-    let (_, mut codecs) = bench.negotiation.take_described().remove(0);
+    fixture.negotiation.publish(fixture.now, video);
+    fixture.offer(captures::JS_V1_VIDEO);
+    let (_, mut codecs) = fixture.negotiation.take_described().remove(0);
     codecs[0].layers[2].ssrc = 4242;
-    bench.negotiation.learn(&sid, &codecs);
+    fixture.negotiation.learn(&sid, &codecs);
     assert_eq!(
-        bench.negotiation.take_described()[0].1[0].layers[2].ssrc,
+        fixture.negotiation.take_described()[0].1[0].layers[2].ssrc,
         4242
     );
     codecs[0].layers[2].repair_ssrc = 4343;
-    bench.negotiation.learn(&sid, &codecs);
-    bench.offer(captures::JS_V1_BOTH);
-    let (_, codecs) = bench.negotiation.take_described().remove(0);
+    fixture.negotiation.learn(&sid, &codecs);
+    fixture.offer(captures::JS_V1_BOTH);
+    let (_, codecs) = fixture.negotiation.take_described().remove(0);
     assert_eq!(
         (codecs[0].layers[2].ssrc, codecs[0].layers[2].repair_ssrc),
         (4242, 4343)
@@ -454,13 +455,13 @@ fn sources_found_in_packets_survive_further_offers() {
 }
 
 #[test]
-fn two_native_layers_are_low_and_medium() {
-    let mut bench = Bench::new(PeerRole::Publisher);
+fn rids_q_and_h_map_to_low_and_medium() {
+    let mut fixture = Fixture::new(PeerRole::Publisher);
     let cid = "587f0e7e-9e0b-4c05-95f2-e027a321beca";
     let video = track("TR_VC", Kind::Video, cid, &[Quality::Low, Quality::Medium]);
-    bench.negotiation.publish(bench.now, video);
-    bench.offer(captures::PY_V0_OFFER);
-    let (_, codecs) = bench.negotiation.take_described().remove(0);
+    fixture.negotiation.publish(fixture.now, video);
+    fixture.offer(captures::PY_V0_OFFER);
+    let (_, codecs) = fixture.negotiation.take_described().remove(0);
     let layers: Vec<_> = codecs[0]
         .layers
         .iter()
@@ -470,84 +471,85 @@ fn two_native_layers_are_low_and_medium() {
 }
 
 #[test]
-fn a_nameless_section_is_taken_by_kind_after_a_while() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench.offer(captures::JS_V1_BOTH);
-    let stranger = track("TR_V1", Kind::Video, "some-other-id", &[Quality::High]);
-    bench.negotiation.publish(bench.now, stranger);
-    assert!(bench.negotiation.receive_sections().is_empty());
-    assert_eq!(bench.due(), None);
-    bench.now += FALLBACK_FOR_TESTS;
-    assert_eq!(bench.negotiation.poll_due(bench.now), Some(Due::Bound));
+fn unmatched_publication_binds_by_kind_after_a_delay() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.offer(captures::JS_V1_BOTH);
+    let unmatched = track("TR_V1", Kind::Video, "some-other-id", &[Quality::High]);
+    fixture.negotiation.publish(fixture.now, unmatched);
+    assert!(fixture.negotiation.receive_sections().is_empty());
+    assert_eq!(fixture.due(), None);
+    fixture.now += FALLBACK_FOR_TESTS;
+    assert_eq!(fixture.negotiation.poll_due(fixture.now), Some(Due::Bound));
     assert_eq!(
-        bench.negotiation.receive_sections()[0].track,
+        fixture.negotiation.receive_sections()[0].track,
         "TR_V1".into()
     );
-    // The one that the section names wins it back.
+    // A publication whose cid matches the msid replaces the fallback binding.
     let named = track("TR_V2", Kind::Video, JS_VIDEO_CID, &[Quality::High]);
-    bench.negotiation.publish(bench.now, named);
+    fixture.negotiation.publish(fixture.now, named);
     assert_eq!(
-        bench.negotiation.receive_sections()[0].track,
+        fixture.negotiation.receive_sections()[0].track,
         "TR_V2".into()
     );
-    assert_eq!(bench.negotiation.receive_sections().len(), 1);
+    assert_eq!(fixture.negotiation.receive_sections().len(), 1);
 }
 
 const FALLBACK_FOR_TESTS: Duration = Duration::from_secs(1);
 
 #[test]
 fn a_stopped_section_ends_its_track() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture
         .negotiation
-        .publish(bench.now, track("TR_AM", Kind::Audio, JS_AUDIO_CID, &[]));
-    bench.offer(captures::JS_V1_BOTH);
-    assert!(bench.negotiation.take_ended().is_empty());
+        .publish(fixture.now, track("TR_AM", Kind::Audio, JS_AUDIO_CID, &[]));
+    fixture.offer(captures::JS_V1_BOTH);
+    assert!(fixture.negotiation.take_ended().is_empty());
     let inactive = captures::JS_V1_BOTH.replace("a=sendonly", "a=inactive");
-    let (answer, _) = bench.offer(&inactive);
+    let (answer, _) = fixture.offer(&inactive);
     assert_eq!(answer.sections[8].direction, Direction::Inactive);
-    assert_eq!(bench.negotiation.take_ended(), ["TR_AM".into()]);
-    assert!(bench.negotiation.take_ended().is_empty());
-    assert!(bench.negotiation.receive_sections().is_empty());
-    // Sent again under the same name, it is the same track.
-    bench.offer(captures::JS_V1_BOTH);
-    assert_eq!(bench.negotiation.receive_sections().len(), 1);
-    assert_eq!(bench.negotiation.take_described().len(), 1);
+    assert_eq!(fixture.negotiation.take_ended(), ["TR_AM".into()]);
+    assert!(fixture.negotiation.take_ended().is_empty());
+    assert!(fixture.negotiation.receive_sections().is_empty());
+    // Offering the same cid again rebinds the track.
+    fixture.offer(captures::JS_V1_BOTH);
+    assert_eq!(fixture.negotiation.receive_sections().len(), 1);
+    assert_eq!(fixture.negotiation.take_described().len(), 1);
     // A stopped transceiver has port 0.
     let (head, tail) = captures::JS_V1_BOTH
         .rsplit_once("m=audio 9")
         .expect("the last section");
-    let (answer, _) = bench.offer(&format!("{head}m=audio 0{tail}").replace(" 7 8\r\n", " 7\r\n"));
+    let (answer, _) =
+        fixture.offer(&format!("{head}m=audio 0{tail}").replace(" 7 8\r\n", " 7\r\n"));
     assert!(answer.sections[8].is_rejected());
-    assert_eq!(bench.negotiation.take_ended(), ["TR_AM".into()]);
-    // The browser puts its next transceiver there, with a mid of its own (RFC 8829 §5.2.2).
-    bench
+    assert_eq!(fixture.negotiation.take_ended(), ["TR_AM".into()]);
+    // The browser recycles the section for its next transceiver, with a new mid (RFC 8829 §5.2.2).
+    fixture
         .negotiation
-        .publish(bench.now, track("TR_AN", Kind::Audio, "next", &[]));
+        .publish(fixture.now, track("TR_AN", Kind::Audio, "next", &[]));
     let next = captures::JS_V1_BOTH
         .replace(" 7 8\r\n", " 7 30\r\n")
         .replace("a=mid:8\r\n", "a=mid:30\r\n")
         .replace(JS_AUDIO_CID, "next");
-    let (answer, _) = bench.offer(&next);
+    let (answer, _) = fixture.offer(&next);
     assert_eq!(answer.sections[8].mid, "30");
     assert!(!answer.sections[8].is_rejected());
-    let received = bench.negotiation.receive_sections();
+    let received = fixture.negotiation.receive_sections();
     let received: Vec<_> = received.iter().map(|s| (&*s.mid, &*s.track.0)).collect();
     assert_eq!(received, [("30", "TR_AN")]);
 }
 
 #[test]
-fn a_new_ufrag_restarts_ice_and_a_new_certificate_does_not() {
-    let mut bench = Bench::new(PeerRole::Single);
-    let first = bench
+fn new_ufrag_restarts_ice_and_new_certificate_is_rejected() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    let first = fixture
         .negotiation
         .read_offer(captures::JS_V1_JOIN)
         .expect("an offer");
     assert!(!first.restarts_ice);
-    bench.offer(captures::JS_V1_JOIN);
+    fixture.offer(captures::JS_V1_JOIN);
     let restarted = captures::JS_V1_JOIN.replace("gp9F", "Xp9F");
     assert!(
-        bench
+        fixture
             .negotiation
             .read_offer(&restarted)
             .expect("an offer")
@@ -555,14 +557,14 @@ fn a_new_ufrag_restarts_ice_and_a_new_certificate_does_not() {
     );
     let other = captures::JS_V1_JOIN.replace("0D:52:33:61", "0D:52:33:62");
     assert_eq!(
-        bench.negotiation.read_offer(&other).err(),
-        Some(Refusal::Certificate)
+        fixture.negotiation.read_offer(&other).err(),
+        Some(NegotiationError::Certificate)
     );
 }
 
 #[test]
-fn a_client_has_no_sections_that_nobody_needs() {
-    let bench = Bench::new(PeerRole::Single);
+fn offer_with_too_many_spare_sections_is_rejected() {
+    let fixture = Fixture::new(PeerRole::Single);
     let join = captures::JS_V1_JOIN;
     let audio = join.split("m=").find(|part| part.starts_with("audio"));
     let audio = audio.expect("a section");
@@ -575,40 +577,40 @@ fn a_client_has_no_sections_that_nobody_needs() {
         let sections: String = (0..more).map(section).collect();
         let bundle = "BUNDLE 0 1 2 3 4 5 6";
         let text = join.replace(bundle, &format!("{bundle}{mids}")) + &sections;
-        bench.negotiation.read_offer(&text).map(|_| ())
+        fixture.negotiation.read_offer(&text).map(|_| ())
     };
     assert_eq!(with(57), Ok(()));
-    assert_eq!(with(58), Err(Refusal::TooManySections(64)));
+    assert_eq!(with(58), Err(NegotiationError::TooManySections(64)));
 }
 
 #[test]
 fn unusable_offers_are_refused_with_a_reason() {
-    let bench = Bench::new(PeerRole::Single);
-    let refusal = |sdp: &str| bench.negotiation.read_offer(sdp).expect_err("a refusal");
+    let fixture = Fixture::new(PeerRole::Single);
+    let error = |sdp: &str| fixture.negotiation.read_offer(sdp).expect_err("a refusal");
     let join = captures::JS_V1_JOIN;
     assert_eq!(
-        refusal(&join.replace("a=setup:actpass\r\n", "")),
-        Refusal::Missing("setup")
+        error(&join.replace("a=setup:actpass\r\n", "")),
+        NegotiationError::Missing("setup")
     );
     assert_eq!(
-        refusal(&join.replace("BUNDLE 0 1 2 3 4 5 6", "BUNDLE 0 1 2 3 4 5")),
-        Refusal::NotBundled("6".to_owned())
+        error(&join.replace("BUNDLE 0 1 2 3 4 5 6", "BUNDLE 0 1 2 3 4 5")),
+        NegotiationError::NotBundled("6".to_owned())
     );
     assert_eq!(
-        refusal(&join.replace("a=rtcp-mux\r\n", "")),
-        Refusal::NotMultiplexed("0".to_owned())
+        error(&join.replace("a=rtcp-mux\r\n", "")),
+        NegotiationError::NotMultiplexed("0".to_owned())
     );
     assert_eq!(
-        refusal(&join.replace("a=fingerprint:sha-256", "a=fingerprint:sha-1")),
-        Refusal::Missing("sha-256 fingerprint")
+        error(&join.replace("a=fingerprint:sha-256", "a=fingerprint:sha-1")),
+        NegotiationError::Missing("sha-256 fingerprint")
     );
-    assert_eq!(refusal("v=0\r\n"), Refusal::Empty);
-    assert!(matches!(refusal("hello"), Refusal::Unreadable(_)));
-    let mut bench = bench;
-    bench.offer(captures::JS_V1_VIDEO);
+    assert_eq!(error("v=0\r\n"), NegotiationError::Empty);
+    assert!(matches!(error("hello"), NegotiationError::Parse(_)));
+    let mut fixture = fixture;
+    fixture.offer(captures::JS_V1_VIDEO);
     assert_eq!(
-        bench.negotiation.read_offer(join).err(),
-        Some(Refusal::SectionsVanished {
+        fixture.negotiation.read_offer(join).err(),
+        Some(NegotiationError::SectionCount {
             expected: 8,
             found: 7
         })
@@ -616,70 +618,71 @@ fn unusable_offers_are_refused_with_a_reason() {
     let swapped = captures::JS_V1_VIDEO.replace("a=mid:3\r\n", "a=mid:x3\r\n");
     let swapped = swapped.replace("BUNDLE 0 1 2 3", "BUNDLE 0 1 2 x3");
     assert_eq!(
-        bench.negotiation.read_offer(&swapped).err(),
-        Some(Refusal::SectionChanged(3))
+        fixture.negotiation.read_offer(&swapped).err(),
+        Some(NegotiationError::SectionChanged(3))
     );
-    let subscriber = Bench::new(PeerRole::Subscriber);
+    let subscriber = Fixture::new(PeerRole::Subscriber);
     assert_eq!(
         subscriber.negotiation.read_offer(join).err(),
-        Some(Refusal::WrongDirection("offer"))
+        Some(NegotiationError::WrongDirection("offer"))
     );
 }
 
 #[test]
-fn a_section_without_a_known_codec_is_refused_alone() {
-    let mut bench = Bench::new(PeerRole::Publisher);
+fn only_the_section_without_a_supported_codec_is_rejected() {
+    let mut fixture = Fixture::new(PeerRole::Publisher);
     let only_vp9 = captures::PY_V0_OFFER.replace("VP8/90000", "VP9/90000");
-    let (answer, _) = bench.offer(&only_vp9);
+    let (answer, _) = fixture.offer(&only_vp9);
     assert!(answer.sections[0].is_rejected());
     assert_eq!(answer.bundle, ["1", "2"]);
     assert_eq!(answer.sections[1].direction, Direction::RecvOnly);
 }
 
 #[test]
-fn a_section_on_which_the_client_sends_carries_nothing_back() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench.subscribe("TR_VC1", Kind::Video);
-    let (answer, written) = bench.offer(&captures::JS_V0_DATA.replace("a=sendonly", "a=sendrecv"));
+fn sendrecv_section_is_not_used_for_subscriptions() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.subscribe("TR_VC1", Kind::Video);
+    let (answer, written) =
+        fixture.offer(&captures::JS_V0_DATA.replace("a=sendonly", "a=sendrecv"));
     assert_eq!(answer.sections[0].direction, Direction::RecvOnly);
     assert!(written.mid_to_track.is_empty());
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 1 })
     );
 }
 
 #[test]
-fn sections_are_known_by_their_mids() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench.subscribe("TR_AM1", Kind::Audio);
-    bench.subscribe("TR_VC1", Kind::Video);
-    let (answer, written) = bench.offer(captures::JS_V1_JOIN);
+fn reordered_sections_are_matched_by_mid() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture.subscribe("TR_AM1", Kind::Audio);
+    fixture.subscribe("TR_VC1", Kind::Video);
+    let (answer, written) = fixture.offer(captures::JS_V1_JOIN);
     assert_eq!(written.mid_to_track.len(), 2);
-    let sent = bench.negotiation.send_sections();
+    let sent = fixture.negotiation.send_sections();
     // The same sections in another order, and one more in front of them.
     let (head, sections) = split(captures::JS_V1_JOIN);
     let new = sections[0]
         .replace("a=mid:0\r\n", "a=mid:new\r\n")
         .replace("a=recvonly", "a=inactive");
-    let turned: String = sections.iter().rev().cloned().collect();
-    let turned = format!("{head}{new}{turned}").replace("BUNDLE 0", "BUNDLE new 0");
-    let (turned, again) = bench.offer(&turned);
+    let reversed: String = sections.iter().rev().cloned().collect();
+    let reversed = format!("{head}{new}{reversed}").replace("BUNDLE 0", "BUNDLE new 0");
+    let (reversed, again) = fixture.offer(&reversed);
     assert_eq!(again.mid_to_track, written.mid_to_track);
-    let mids = turned.sections.iter().map(|section| section.mid.as_str());
+    let mids = reversed.sections.iter().map(|section| section.mid.as_str());
     assert_eq!(
         mids.collect::<Vec<_>>(),
         ["new", "6", "5", "4", "3", "2", "1", "0"]
     );
     for section in &answer.sections {
-        assert_eq!(turned.section(&section.mid, 0), Some(section));
+        assert_eq!(reversed.section(&section.mid, 0), Some(section));
     }
     let same = |a: &SendSection, b: &SendSection| (&a.mid, a.ssrc) == (&b.mid, b.ssrc);
-    let again = bench.negotiation.send_sections();
+    let again = fixture.negotiation.send_sections();
     assert!(again.len() == 2 && sent.iter().all(|a| again.iter().any(|b| same(a, b))));
 }
 
-/// What is before the first section, and each section.
+/// Splits an SDP into its session part and its media sections.
 fn split(sdp: &str) -> (String, Vec<String>) {
     let mut parts = sdp.trim_end().split("\r\nm=");
     let head = parts.next().unwrap_or_default();
@@ -688,37 +691,37 @@ fn split(sdp: &str) -> (String, Vec<String>) {
 }
 
 #[test]
-fn mixed_header_extensions_are_agreed_to_where_they_are_offered() {
+fn answer_has_extmap_allow_mixed_only_if_offered() {
     const LINE: &str = "a=extmap-allow-mixed\r\n";
     let offer = captures::JS_V1_JOIN.replace(LINE, "");
     let (head, sections) = split(&offer);
     let with = format!("{head}{LINE}{}", sections.concat());
-    let mut bench = Bench::new(PeerRole::Single);
+    let mut fixture = Fixture::new(PeerRole::Single);
     for (offer, is_offered) in [(&offer, false), (&with, true), (&offer, false)] {
-        let (_, written) = bench.offer(offer);
+        let (_, written) = fixture.offer(offer);
         assert_eq!(split(&written.sdp).0.contains(LINE), is_offered);
     }
-    let (_, _, written) = Bench::new(PeerRole::Subscriber).write_offer();
+    let (_, _, written) = Fixture::new(PeerRole::Subscriber).write_offer();
     assert!(written.sdp.contains(LINE));
 }
 
 #[test]
-fn paused_layers_are_layers() {
-    let mut bench = Bench::new(PeerRole::Single);
+fn paused_simulcast_layers_are_negotiated() {
+    let mut fixture = Fixture::new(PeerRole::Single);
     let all = [Quality::Low, Quality::Medium, Quality::High];
     let video = track("TR_VC", Kind::Video, JS_VIDEO_CID, &all);
-    bench.negotiation.publish(bench.now, video);
+    fixture.negotiation.publish(fixture.now, video);
     let offer = captures::JS_V1_VIDEO.replace("simulcast:send q;h;f", "simulcast:send q;~h;~f");
     assert_ne!(offer, captures::JS_V1_VIDEO);
-    let (_, written) = bench.offer(&offer);
+    let (_, written) = fixture.offer(&offer);
     assert!(written.sdp.contains("a=simulcast:recv q;h;f\r\n"));
     assert_eq!(
-        bench.negotiation.receive_sections()[0].rids,
+        fixture.negotiation.receive_sections()[0].rids,
         ["q", "h", "f"]
     );
 }
 
-/// What a v0 client answers to an offer: everything taken.
+/// Builds a v0 client's answer that accepts every section. `change` can rewrite each line.
 fn client_answer(
     offer: &Description,
     written: &str,

@@ -1,8 +1,7 @@
-//! The codecs that the engine forwards, and how a client's payload types map to them.
+//! The codecs that the engine forwards, and their mapping to a client's payload types.
 //!
-//! Opus, alone or in RED, VP8 and H.264 (packetization mode 1) are agreed to. VP9 and AV1 come as
-//! layered streams that the forwarding path does not take apart yet, so they are known here but not
-//! negotiated.
+//! The engine negotiates Opus, RED, VP8 and H.264 in packetization mode 1. It recognizes VP9 and
+//! AV1 but does not negotiate them, because forwarding does not support SVC yet.
 
 use flotilla_model::track::{self, Kind};
 
@@ -12,12 +11,12 @@ use crate::codec::red;
 /// MIME type of [`Format::H264`].
 pub const H264: &str = "video/h264";
 
-/// A codec of the engine.
+/// A codec that the engine recognizes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// Opus, 48 kHz, two channels in its name whatever is sent.
+    /// Opus. SDP always declares 48 kHz and two channels, even for mono.
     Opus,
-    /// Opus packets that carry the one before them once more (RFC 2198).
+    /// Opus with redundancy (RED, RFC 2198).
     Red,
     /// VP8.
     Vp8,
@@ -29,10 +28,10 @@ pub enum Format {
     Av1,
 }
 
-/// H.264 profiles that differ in what a decoder must be able to do.
+/// H.264 profiles, grouped by the decoder capabilities that they require.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Profile {
-    /// Constrained baseline: decodes everywhere.
+    /// Constrained baseline, which every decoder supports.
     ConstrainedBaseline,
     /// Baseline.
     Baseline,
@@ -56,12 +55,12 @@ impl Format {
         }
     }
 
-    /// The engine can forward it.
+    /// Returns whether the engine can forward this codec.
     fn is_negotiated(self) -> bool {
         matches!(self, Self::Opus | Self::Red | Self::Vp8 | Self::H264(_))
     }
 
-    /// Recognises a payload type of a section.
+    /// Returns the format of an SDP payload type, if recognized.
     fn of(codec: &Codec, kind: Kind) -> Option<Self> {
         let named = |name: &str| codec.name.eq_ignore_ascii_case(name);
         match (kind, codec.clock_rate) {
@@ -88,7 +87,7 @@ impl Format {
         } else if is("video/vp8") {
             Some(Self::Vp8)
         } else if is("video/h264") {
-            // A track whose parameters are not known yet is taken for the most common profile.
+            // Assume the most common profile until the track's parameters are known.
             Some(h264(fmtp).unwrap_or(Self::H264(Profile::ConstrainedBaseline)))
         } else if is("video/vp9") {
             Some(Self::Vp9)
@@ -100,29 +99,29 @@ impl Format {
     }
 }
 
-/// A payload type that both sides can use.
+/// A payload type that both the client and the engine support.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Accepted {
     /// RTP payload type.
     pub pt: u8,
-    /// Payload type of its retransmissions.
+    /// The associated RTX payload type.
     pub rtx_pt: Option<u8>,
-    /// What it is.
+    /// The codec.
     pub format: Format,
-    /// Name as the client wrote it.
+    /// The encoding name, in the client's spelling.
     pub name: String,
-    /// RTP clock, per second.
+    /// RTP clock rate in Hz.
     pub clock_rate: u32,
-    /// Channels.
+    /// Number of audio channels.
     pub channels: u8,
-    /// The client's parameters.
+    /// The `a=fmtp` parameters.
     pub fmtp: String,
-    /// Feedback that both sides can use.
+    /// The RTCP feedback types that both sides support.
     pub feedback: Feedback,
 }
 
 impl Accepted {
-    /// Parameters without `x-google-*`, which concern nobody but the encoder at hand.
+    /// Returns the fmtp without `x-google-*` parameters, which only configure the client's encoder.
     #[must_use]
     pub fn plain_fmtp(&self) -> String {
         let mut plain = String::with_capacity(self.fmtp.len());
@@ -162,7 +161,7 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
             feedback: codec.feedback,
         });
     }
-    // RED is of use only around a payload type that is Opus.
+    // Accept RED only if its blocks have an Opus payload type.
     let opus: Vec<u8> = accepted
         .iter()
         .filter(|codec| codec.format == Format::Opus)
@@ -175,7 +174,7 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
     accepted
 }
 
-/// What the engine offers to a client that is to receive tracks of this kind.
+/// Returns the codecs that the engine offers to a subscriber for this media kind.
 #[must_use]
 pub fn offer(kind: Kind) -> Vec<Accepted> {
     let video = Feedback {
@@ -240,9 +239,9 @@ pub fn offer(kind: Kind) -> Vec<Accepted> {
     }
 }
 
-/// The payload type to send a track of this format with: the same profile if the receiver has it,
-/// else one whose decoders can do what the track needs, else any H.264, since most decoders can do
-/// more than they say. RED gives way to the Opus in it.
+/// Selects the payload type for sending `format`. RED falls back to Opus. H.264 falls back to a
+/// superset profile and then to any profile, because most decoders support more than they
+/// advertise.
 #[must_use]
 pub fn select(accepted: &[Accepted], format: Format) -> Option<&Accepted> {
     let exact = accepted.iter().find(|codec| codec.format == format);
@@ -253,7 +252,7 @@ pub fn select(accepted: &[Accepted], format: Format) -> Option<&Accepted> {
             _ => return None,
         };
         let capable: &[Profile] = match profile {
-            // Publishers that say baseline send constrained baseline in practice.
+            // Publishers that declare baseline send constrained baseline in practice.
             Profile::ConstrainedBaseline | Profile::Baseline => &[
                 Profile::ConstrainedBaseline,
                 Profile::Baseline,
@@ -276,8 +275,8 @@ pub fn select(accepted: &[Accepted], format: Format) -> Option<&Accepted> {
     })
 }
 
-/// What a client is asked to send: of the codecs that it offers the wanted one (MIME type in lower
-/// case), in the order in which it should prefer their payload types. Empty if it does not offer it.
+/// Returns the offered payload types for the lower-case `mime`, in the order that the publisher
+/// should prefer. Empty if the codec was not offered.
 #[must_use]
 pub fn narrow(offered: &[Accepted], mime: &str) -> Vec<Accepted> {
     let mut codecs: Vec<Accepted> = offered
@@ -298,8 +297,8 @@ pub fn narrow(offered: &[Accepted], mime: &str) -> Vec<Accepted> {
     codecs
 }
 
-/// MIME type and parameters in the record of a track that is sent with these payload types. RED is
-/// recorded as the Opus in it, see [`track::RED`].
+/// Returns the MIME type and fmtp to store in the track record. RED is stored as Opus with the
+/// parameter [`track::RED`].
 #[must_use]
 pub fn recorded(codecs: &[Accepted]) -> Option<(&'static str, String)> {
     let first = codecs.first()?;
@@ -311,7 +310,7 @@ pub fn recorded(codecs: &[Accepted]) -> Option<(&'static str, String)> {
     Some((opus.format.mime(), fmtp))
 }
 
-/// Opus parameters with some set or, by `None`, taken out.
+/// Returns `fmtp` with `changes` applied. A value of `None` removes the parameter.
 #[must_use]
 pub fn with_parameters(fmtp: &str, changes: &[(&str, Option<&str>)]) -> String {
     let is_kept = |parameter: &&str| {
@@ -327,8 +326,8 @@ pub fn with_parameters(fmtp: &str, changes: &[(&str, Option<&str>)]) -> String {
     kept.chain(set).collect::<Vec<_>>().join(";")
 }
 
-/// `packetization-mode=1` and a profile that decoders have; without a profile RFC 6184 §8.1 means
-/// baseline.
+/// Parses an H.264 fmtp. Requires `packetization-mode=1` and a supported profile. The default
+/// profile is baseline (RFC 6184 §8.1).
 fn h264(fmtp: &str) -> Option<Format> {
     if parameter(fmtp, "packetization-mode") != Some("1") {
         return None;
@@ -356,7 +355,7 @@ fn parameters(fmtp: &str) -> impl Iterator<Item = &str> {
         .filter(|parameter| !parameter.is_empty())
 }
 
-/// A parameter's value.
+/// Returns the value of an fmtp parameter.
 #[must_use]
 pub fn parameter<'a>(fmtp: &'a str, name: &str) -> Option<&'a str> {
     parameters(fmtp).find_map(|parameter| {

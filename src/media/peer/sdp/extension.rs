@@ -1,4 +1,4 @@
-//! The RTP header extensions that the engine understands, by name and by where they are of use.
+//! The supported RTP header extensions and their negotiation.
 
 use flotilla_model::track::Kind;
 
@@ -15,18 +15,18 @@ pub enum Extension {
     RepairedRid,
     /// Loudness (RFC 6464).
     AudioLevel,
-    /// Time of sending, for REMB.
+    /// Absolute send time, for REMB.
     AbsSendTime,
-    /// Running number over all packets, for transport-cc.
+    /// Transport-wide sequence number, for transport-cc.
     TransportCc,
-    /// Wanted delay at the receiver.
+    /// Requested playout delay at the receiver.
     PlayoutDelay,
     /// Rotation of the picture (3GPP TS 26.114 §7.4.5).
     VideoOrientation,
 }
 
 impl Extension {
-    /// All of them.
+    /// All supported extensions.
     pub const ALL: [Self; 8] = [
         Self::Mid,
         Self::Rid,
@@ -38,7 +38,7 @@ impl Extension {
         Self::VideoOrientation,
     ];
 
-    /// Its URI.
+    /// Returns the URI used in `a=extmap`.
     #[must_use]
     pub fn uri(self) -> &'static str {
         match self {
@@ -63,8 +63,8 @@ impl Extension {
             .find(|extension| extension.uri() == uri)
     }
 
-    /// Worth having in a section of this kind.
-    fn suits(self, kind: Kind) -> bool {
+    /// Returns whether the extension applies to this media kind.
+    fn applies_to(self, kind: Kind) -> bool {
         match self {
             Self::Mid | Self::AbsSendTime | Self::TransportCc => true,
             Self::AudioLevel => kind == Kind::Audio,
@@ -75,17 +75,17 @@ impl Extension {
     }
 }
 
-/// What of a client's section the engine agrees to. Numbers above 14 need two-byte headers, which
-/// the engine never asks for.
+/// Returns the supported extensions of a client's section. Skips ids above 14, which need two-byte
+/// headers.
 ///
-/// All that suits the kind is agreed to whichever way media flows: Chromium leaves out of its later
-/// offers what one answer left out, and a section may change its direction.
+/// The section's direction is ignored, because it may change and Chromium never offers a rejected
+/// extension again.
 #[must_use]
 pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
     let mut accepted: Vec<(Extension, u8)> = Vec::new();
     for extmap in &section.extensions {
         if let Some(extension) = Extension::from_uri(&extmap.uri)
-            && extension.suits(kind)
+            && extension.applies_to(kind)
             && (1..=14).contains(&extmap.id)
             && !accepted
                 .iter()
@@ -97,8 +97,8 @@ pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
     accepted
 }
 
-/// What the engine offers to v0 subscribers, with numbers of its own. They report their bandwidth by
-/// REMB, for which abs-send-time is enough.
+/// Returns the extensions and ids offered to v0 subscribers. They use REMB, which needs
+/// abs-send-time but not transport-cc.
 #[must_use]
 pub fn offer(kind: Kind) -> Vec<(Extension, u8)> {
     const OFFERED: [(Extension, u8); 5] = [
@@ -110,6 +110,6 @@ pub fn offer(kind: Kind) -> Vec<(Extension, u8)> {
     ];
     OFFERED
         .into_iter()
-        .filter(|(extension, _)| extension.suits(kind))
+        .filter(|(extension, _)| extension.applies_to(kind))
         .collect()
 }

@@ -1,30 +1,30 @@
-//! Strict reader of session descriptions. Fed with clients' text by `peer/negotiation`.
+//! A strict, bounded parser for clients' SDP.
 //!
-//! What the engine uses must be well formed, else the whole description is refused with the line's
-//! number; what it does not know (`a=sctp-init`, `goog-sped-v1`, candidates, …) is passed over.
-//! Every count and length is bounded, and nothing of a line that is echoed can hold a line break.
+//! A malformed attribute that the engine uses fails the whole description, with its line number.
+//! Other attributes, including candidates, are skipped. Every count and length is limited, and
+//! echoed values cannot contain line breaks.
 
 use super::{
     BYTES_MAX, CANDIDATES_MAX, Codec, Description, Direction, Extmap, Feedback, LINE_BYTES_MAX,
     Media, Msid, SECTION_LINES_MAX, SECTIONS_MAX, Section, Setup, SsrcPair, TransportAttributes,
 };
 
-/// Most formats of one section: browsers have up to 50.
+/// Maximum formats per section. Browsers list up to 50.
 const FORMATS_MAX: usize = 96;
-/// Payload types are 7 bits.
+/// Number of RTP payload types, which have 7 bits.
 const PAYLOAD_TYPES: usize = 128;
-/// Most header extensions of one section.
+/// Maximum header extensions per section.
 const EXTENSIONS_MAX: usize = 32;
-/// Most simulcast layers read of one section; the engine then takes three.
+/// Maximum rids parsed per section. The engine uses the first three.
 const RIDS_MAX: usize = 8;
-/// Most synchronisation sources of one section.
+/// Maximum SSRCs per section.
 const SSRCS_MAX: usize = 32;
-/// Longest mid or rid: what fits into a one-byte header extension.
+/// Maximum mid or rid length in bytes, which is the capacity of a one-byte header extension.
 const NAME_BYTES_MAX: usize = 16;
-/// Longest ICE user name fragment and password (RFC 8839 §5.4).
+/// Maximum length of an ICE ufrag or password (RFC 8839 §5.4).
 const CREDENTIAL_BYTES_MAX: usize = 256;
 
-/// Why a description cannot be read.
+/// An SDP parse error.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ParseError {
     /// More than [`BYTES_MAX`] bytes.
@@ -33,12 +33,12 @@ pub enum ParseError {
     /// More than [`SECTIONS_MAX`] sections.
     #[error("the description has more than {SECTIONS_MAX} media sections")]
     TooManySections,
-    /// A limit within a section or line.
-    #[error("line {line}: more than allowed of {what}")]
-    TooMuch {
+    /// A per-section or per-line limit is exceeded.
+    #[error("line {line}: too many {what}")]
+    LimitExceeded {
         /// Line number from 1.
         line: usize,
-        /// Of what.
+        /// The items that exceed the limit.
         what: &'static str,
     },
     /// Does not begin with `v=0`.
@@ -49,13 +49,13 @@ pub enum ParseError {
     Malformed {
         /// Line number from 1.
         line: usize,
-        /// What was expected.
+        /// The malformed element.
         what: &'static str,
     },
     /// A section without `a=mid`.
     #[error("media section {index} has no mid")]
     NoMid {
-        /// Index from 0.
+        /// Zero-based index of the section.
         index: usize,
     },
     /// Two sections with one mid.
@@ -63,28 +63,28 @@ pub enum ParseError {
     DuplicateMid,
 }
 
-/// Reads a description.
+/// Parses an SDP description.
 ///
 /// # Errors
-/// The first thing that is wrong with it.
+/// The first syntax error or exceeded limit.
 pub fn parse(text: &str) -> Result<Description, ParseError> {
     if text.len() > BYTES_MAX {
         return Err(ParseError::TooLong);
     }
-    let mut reader = Reader::default();
+    let mut parser = Parser::default();
     for (index, raw) in text.split('\n').enumerate() {
         let line = raw.strip_suffix('\r').unwrap_or(raw);
-        reader.line = index + 1;
+        parser.line = index + 1;
         if line.is_empty() {
             continue;
         }
-        reader.read_line(line)?;
+        parser.read_line(line)?;
     }
-    reader.finish()
+    parser.finish()
 }
 
 #[derive(Default)]
-struct Reader {
+struct Parser {
     line: usize,
     /// Lines and candidates since the last section began.
     lines: usize,
@@ -96,11 +96,11 @@ struct Reader {
     transport: TransportAttributes,
     direction: Direction,
     sections: Vec<Section>,
-    current: Option<Draft>,
+    current: Option<SectionBuilder>,
 }
 
-/// A section being read.
-struct Draft {
+/// A partly parsed media section.
+struct SectionBuilder {
     section: Section,
     simulcast: Option<Vec<String>>,
     sources: Vec<u32>,
@@ -110,7 +110,7 @@ struct Draft {
     feedbacks: Vec<(Option<u8>, Feedback)>,
 }
 
-impl Reader {
+impl Parser {
     fn malformed(&self, what: &'static str) -> ParseError {
         ParseError::Malformed {
             line: self.line,
@@ -118,8 +118,8 @@ impl Reader {
         }
     }
 
-    fn too_much(&self, what: &'static str) -> ParseError {
-        ParseError::TooMuch {
+    fn limit_exceeded(&self, what: &'static str) -> ParseError {
+        ParseError::LimitExceeded {
             line: self.line,
             what,
         }
@@ -127,7 +127,7 @@ impl Reader {
 
     fn read_line(&mut self, line: &str) -> Result<(), ParseError> {
         if line.len() > LINE_BYTES_MAX {
-            return Err(self.too_much("bytes in a line"));
+            return Err(self.limit_exceeded("bytes in a line"));
         }
         if line.chars().any(|c| c.is_control() && c != '\t') {
             return Err(self.malformed("text: control character"));
@@ -145,13 +145,13 @@ impl Reader {
         if value.starts_with("candidate:") {
             self.candidates += 1;
             if self.candidates > CANDIDATES_MAX {
-                return Err(self.too_much("candidates"));
+                return Err(self.limit_exceeded("candidates"));
             }
             return Ok(());
         }
         self.lines += 1;
         if self.lines > SECTION_LINES_MAX {
-            return Err(self.too_much("lines in a section"));
+            return Err(self.limit_exceeded("lines in a section"));
         }
         match key {
             "m" => self.read_media(value),
@@ -159,7 +159,7 @@ impl Reader {
                 let (name, value) = value.split_once(':').unwrap_or((value, ""));
                 self.read_attribute(name, value.trim())
             }
-            // Origin, name, timing, connection and bandwidth mean nothing with ICE.
+            // The engine does not use the origin, name, timing, connection and bandwidth lines.
             _ => Ok(()),
         }
     }
@@ -175,14 +175,14 @@ impl Reader {
         else {
             return Err(self.malformed("m= line"));
         };
-        // `9/2` (several ports) is legal but useless here; the first counts.
+        // Ignore a port count, as in `9/2`.
         let port = port.split('/').next().unwrap_or_default();
         let port = port
             .parse()
             .map_err(|_| self.malformed("port in the m= line"))?;
         let formats: Vec<String> = words.take(FORMATS_MAX + 1).map(str::to_owned).collect();
         if formats.len() > FORMATS_MAX {
-            return Err(self.too_much("formats in the m= line"));
+            return Err(self.limit_exceeded("formats in the m= line"));
         }
         let media = match media {
             "audio" => Media::Audio,
@@ -190,7 +190,7 @@ impl Reader {
             "application" => Media::Application,
             other => Media::Other(other.to_owned()),
         };
-        self.current = Some(Draft {
+        self.current = Some(SectionBuilder {
             section: Section {
                 media,
                 port,
@@ -222,7 +222,7 @@ impl Reader {
     fn read_attribute(&mut self, name: &str, value: &str) -> Result<(), ParseError> {
         if let Some(direction) = direction(name) {
             match &mut self.current {
-                Some(draft) => draft.section.direction = direction,
+                Some(builder) => builder.section.direction = direction,
                 None => self.direction = direction,
             }
             return Ok(());
@@ -232,7 +232,7 @@ impl Reader {
         }
         let line = self.line;
         match &mut self.current {
-            Some(draft) => draft.read_attribute(line, name, value),
+            Some(builder) => builder.read_attribute(line, name, value),
             None => {
                 if name == "group" {
                     let mut words = value.split_ascii_whitespace();
@@ -249,14 +249,15 @@ impl Reader {
         }
     }
 
-    /// Reads what may stand at both levels; says whether it was that.
+    /// Parses an ICE or DTLS attribute at session or media level. Returns false for other
+    /// attributes.
     fn read_transport(&mut self, name: &str, value: &str) -> Result<bool, ParseError> {
         let malformed = |what| ParseError::Malformed {
             line: self.line,
             what,
         };
         let target = match &mut self.current {
-            Some(draft) => &mut draft.section.transport,
+            Some(builder) => &mut builder.section.transport,
             None => &mut self.transport,
         };
         match name {
@@ -281,7 +282,7 @@ impl Reader {
                 let (hash, digest) = value
                     .split_once(' ')
                     .ok_or_else(|| malformed("fingerprint"))?;
-                // Other hashes may stand beside it.
+                // Ignore fingerprints with other hash functions.
                 if hash.eq_ignore_ascii_case("sha-256") {
                     let digest = digest
                         .trim()
@@ -304,10 +305,10 @@ impl Reader {
     }
 
     fn close_section(&mut self) -> Result<(), ParseError> {
-        let Some(draft) = self.current.take() else {
+        let Some(builder) = self.current.take() else {
             return Ok(());
         };
-        let section = draft.finish();
+        let section = builder.finish();
         if section.mid.is_empty() {
             return Err(ParseError::NoMid {
                 index: self.sections.len(),
@@ -335,10 +336,10 @@ impl Reader {
     }
 }
 
-impl Draft {
+impl SectionBuilder {
     fn read_attribute(&mut self, line: usize, name: &str, value: &str) -> Result<(), ParseError> {
         let malformed = |what| ParseError::Malformed { line, what };
-        let too_much = |what| ParseError::TooMuch { line, what };
+        let limit_exceeded = |what| ParseError::LimitExceeded { line, what };
         let section = &mut self.section;
         match name {
             "mid" => {
@@ -359,7 +360,7 @@ impl Draft {
             }
             "rtpmap" => {
                 if self.codecs.len() >= FORMATS_MAX {
-                    return Err(too_much("rtpmaps"));
+                    return Err(limit_exceeded("rtpmaps"));
                 }
                 let codec = rtpmap(value).ok_or_else(|| malformed("rtpmap"))?;
                 if self.codecs.iter().any(|other| other.pt == codec.pt) {
@@ -368,12 +369,12 @@ impl Draft {
                 self.codecs.push(codec);
             }
             "fmtp" => {
-                // Formats of data sections have names instead of numbers; they do not matter.
+                // Ignore the non-numeric formats of data sections.
                 if let Some((pt, parameters)) = value.split_once(' ')
                     && let Some(pt) = payload_type(pt)
                 {
                     if self.fmtps.len() >= FORMATS_MAX {
-                        return Err(too_much("fmtps"));
+                        return Err(limit_exceeded("fmtps"));
                     }
                     self.fmtps.push((pt, parameters.trim().to_owned()));
                 }
@@ -388,7 +389,7 @@ impl Draft {
             }
             "extmap" => {
                 if section.extensions.len() >= EXTENSIONS_MAX {
-                    return Err(too_much("extmaps"));
+                    return Err(limit_exceeded("extmaps"));
                 }
                 section
                     .extensions
@@ -400,7 +401,7 @@ impl Draft {
                 let rid = rid.ok_or_else(|| malformed("rid"))?;
                 if words.next() == Some("send") {
                     if section.rids.len() >= RIDS_MAX {
-                        return Err(too_much("rids"));
+                        return Err(limit_exceeded("rids"));
                     }
                     if section.rids.iter().any(|other| other == rid) {
                         return Err(malformed("rid: given twice"));
@@ -417,7 +418,7 @@ impl Draft {
                 let ssrc = ssrc.ok_or_else(|| malformed("ssrc"))?;
                 if !self.sources.contains(&ssrc) {
                     if self.sources.len() >= SSRCS_MAX {
-                        return Err(too_much("ssrcs"));
+                        return Err(limit_exceeded("ssrcs"));
                     }
                     self.sources.push(ssrc);
                 }
@@ -430,7 +431,7 @@ impl Draft {
                         return Err(malformed("ssrc-group"));
                     };
                     if self.repairs.len() >= SSRCS_MAX {
-                        return Err(too_much("ssrc-groups"));
+                        return Err(limit_exceeded("ssrc-groups"));
                     }
                     self.repairs.push((media, repair));
                 }
@@ -451,11 +452,11 @@ impl Draft {
 
     fn finish(self) -> Section {
         let mut section = self.section;
-        // By payload type, so that a client's lists cost no more than their length.
+        // Index by payload type, so that merging takes linear time.
         let mut codecs: [Option<Codec>; PAYLOAD_TYPES] = [const { None }; PAYLOAD_TYPES];
         for codec in self.codecs {
-            let place = usize::from(codec.pt);
-            codecs[place] = Some(codec);
+            let index = usize::from(codec.pt);
+            codecs[index] = Some(codec);
         }
         for (pt, parameters) in self.fmtps {
             if let Some(codec) = &mut codecs[usize::from(pt)] {
@@ -529,7 +530,7 @@ fn direction(name: &str) -> Option<Direction> {
     })
 }
 
-/// A mid (any token) or a rid (letters, digits, `-` and `_`).
+/// Validates a mid (printable ASCII) or a rid (letters, digits, `-` and `_`).
 fn is_name(text: &str, is_rid: bool) -> bool {
     let legal = |b: u8| {
         if is_rid {
@@ -589,7 +590,8 @@ fn extmap(value: &str) -> Option<Extmap> {
     })
 }
 
-/// The `send` list of `a=simulcast`, first alternative of each, paused marks dropped.
+/// Returns the `send` rids of `a=simulcast`: each stream's first alternative, without the `~`
+/// prefix.
 fn simulcast_send(value: &str) -> Option<Vec<String>> {
     let mut words = value.split_ascii_whitespace();
     while let Some(word) = words.next() {

@@ -1,4 +1,4 @@
-//! Descriptions read and written: the captured ones of LiveKit's clients, and damaged ones.
+//! Tests of SDP parsing and writing, with captured and corrupted descriptions.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use super::extension::{self, Extension};
 use super::write::{Body, MediaBody, Outgoing, OutgoingSection, Source, write};
 use super::*;
 
-/// Descriptions of LiveKit's own clients, taken from the wire.
+/// Descriptions captured from LiveKit's client SDKs.
 pub(crate) mod captures {
     macro_rules! captures {
         ($($name:ident: $file:literal),+ $(,)?) => {
@@ -43,7 +43,7 @@ fn with(lines: &str) -> Result<Description, ParseError> {
 }
 
 #[test]
-fn every_capture_is_read() {
+fn every_captured_description_parses() {
     for (name, sdp) in captures::ALL {
         let description = parse(sdp).unwrap_or_else(|error| panic!("{name}: {error}"));
         let transport = description.bundle_transport();
@@ -100,7 +100,7 @@ fn every_capture_is_read() {
 }
 
 #[test]
-fn a_browsers_publishing_sections_are_understood() {
+fn browser_publishing_sections_are_parsed() {
     let description = parse(captures::JS_V1_BOTH).expect("a capture");
     assert_eq!(description.sections.len(), 9);
     for section in &description.sections[..6] {
@@ -125,7 +125,7 @@ fn a_browsers_publishing_sections_are_understood() {
 }
 
 #[test]
-fn native_layers_keep_their_order_and_browsers_their_codecs() {
+fn rid_and_codec_order_is_preserved() {
     let description = parse(captures::PY_V1_BOTH).expect("a capture");
     assert_eq!(description.sections[7].rids, ["h", "q"]);
     let description = parse(captures::JS_V0_VIDEO).expect("a capture");
@@ -146,7 +146,7 @@ fn native_layers_keep_their_order_and_browsers_their_codecs() {
 }
 
 #[test]
-fn extensions_follow_the_kind_and_small_numbers() {
+fn extensions_are_filtered_by_media_kind_and_id() {
     let section = |lines: &str| {
         let text = format!("m=audio 9 UDP/TLS/RTP/SAVPF 111\na=mid:0\n{lines}");
         with(&text).expect("a section").sections.remove(0)
@@ -171,7 +171,7 @@ fn extensions_follow_the_kind_and_small_numbers() {
 }
 
 #[test]
-fn repair_sources_stand_beside_what_they_repair() {
+fn fid_group_pairs_media_and_rtx_ssrcs() {
     let description = with(
         "m=video 9 UDP/TLS/RTP/SAVPF 96\na=mid:v\na=ssrc-group:FID 10 11\na=ssrc:10 cname:x\n\
          a=ssrc:11 cname:x\na=ssrc:12 cname:x\na=ssrc:10 msid:a b\n",
@@ -193,7 +193,7 @@ fn repair_sources_stand_beside_what_they_repair() {
 }
 
 #[test]
-fn simulcast_takes_first_alternatives_and_known_streams() {
+fn simulcast_keeps_first_alternatives_with_declared_rids() {
     let description = with(
         "m=video 9 UDP/TLS/RTP/SAVPF 96\na=mid:v\na=rid:a send pt=96\na=rid:b send\na=rid:c recv\n\
          a=simulcast:recv c send ~b,a;a;zzz\n",
@@ -205,7 +205,7 @@ fn simulcast_takes_first_alternatives_and_known_streams() {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
+fn parse_errors_name_the_line_and_cause() {
     let cases: &[(&str, &str)] = &[
         (
             "m=audio x UDP/TLS/RTP/SAVPF 111\na=mid:0\n",
@@ -261,12 +261,12 @@ fn what_is_wrong_is_said() {
 }
 
 #[test]
-fn sizes_are_limited() {
+fn parser_enforces_size_limits() {
     assert_eq!(parse(&"a".repeat(BYTES_MAX + 1)), Err(ParseError::TooLong));
     let long = format!("a=x:{}\n", "y".repeat(LINE_BYTES_MAX));
     assert_eq!(
         with(&long),
-        Err(ParseError::TooMuch {
+        Err(ParseError::LimitExceeded {
             line: 5,
             what: "bytes in a line"
         })
@@ -281,7 +281,7 @@ fn sizes_are_limited() {
     );
     assert!(matches!(
         with(&lines),
-        Err(ParseError::TooMuch {
+        Err(ParseError::LimitExceeded {
             what: "lines in a section",
             ..
         })
@@ -294,7 +294,7 @@ fn sizes_are_limited() {
     let one = "a=candidate:1\n";
     assert!(matches!(
         with(&format!("{candidates}{one}")),
-        Err(ParseError::TooMuch {
+        Err(ParseError::LimitExceeded {
             what: "candidates",
             ..
         })
@@ -302,7 +302,7 @@ fn sizes_are_limited() {
     let formats = (0..200).map(|pt| format!(" {pt}")).collect::<String>();
     assert!(matches!(
         with(&format!("m=audio 9 X{formats}\n")),
-        Err(ParseError::TooMuch {
+        Err(ParseError::LimitExceeded {
             what: "formats in the m= line",
             ..
         })
@@ -310,7 +310,7 @@ fn sizes_are_limited() {
 }
 
 #[test]
-fn h264_profiles_are_matched_by_what_decoders_can_do() {
+fn h264_selection_falls_back_to_another_profile() {
     let codecs = codec::offer(Kind::Video);
     let pt = |fmtp: &str| {
         let format = Format::from_mime("video/H264", fmtp).expect("H.264");
@@ -323,7 +323,7 @@ fn h264_profiles_are_matched_by_what_decoders_can_do() {
     assert_eq!(pt(&id("640c1f")), Some(108));
     assert_eq!(pt(""), Some(102));
     let baseline_only = &codecs[..2];
-    // Most decoders can do more than they say.
+    // Most decoders support more profiles than they advertise.
     let main = Format::H264(Profile::Main);
     assert_eq!(
         codec::select(baseline_only, main).map(|codec| codec.pt),
@@ -338,7 +338,7 @@ fn h264_profiles_are_matched_by_what_decoders_can_do() {
 }
 
 #[test]
-fn what_is_written_can_be_read_again() {
+fn written_description_round_trips() {
     let codecs = codec::offer(Kind::Video);
     let sections = vec![
         OutgoingSection {
@@ -423,7 +423,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn damaged_captures_do_no_harm(
+    fn corrupted_captures_never_panic(
         which in 0..captures::ALL.len(),
         edits in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0_u8..4), 1..20),
     ) {
@@ -432,12 +432,12 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_lines_do_no_harm(lines in proptest::collection::vec("[a-z]?=[ -~]{0,40}", 0..30)) {
+    fn arbitrary_lines_never_panic(lines in proptest::collection::vec("[a-z]?=[ -~]{0,40}", 0..30)) {
         let _ = parse(&format!("{HEAD}{}", lines.join("\r\n")));
     }
 }
 
-/// Replaces, removes, doubles or inserts at places of a text.
+/// Corrupts a text by replacing, removing, duplicating or inserting bytes.
 pub(crate) fn mutate(text: &str, edits: &[(prop::sample::Index, u8, u8)]) -> String {
     let mut bytes = text.as_bytes().to_vec();
     for (place, byte, how) in edits {

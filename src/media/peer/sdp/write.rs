@@ -1,7 +1,7 @@
-//! Writes the engine's own descriptions: answers to clients' offers and offers to v0 subscribers.
+//! Writes the engine's SDP answers, and its offers to v0 subscribers.
 //!
-//! The engine is ICE-lite with all its candidates known from the start, so they stand in the
-//! section whose transport serves the bundle, followed by `a=end-of-candidates`.
+//! An ICE-lite agent knows all its candidates in advance. They are listed in the first bundled
+//! section, followed by `a=end-of-candidates`.
 
 use std::fmt::Write as _;
 
@@ -14,9 +14,9 @@ use crate::peer::ice::{Candidate, candidate};
 /// A description to be written.
 #[derive(Debug)]
 pub struct Outgoing<'a> {
-    /// Origin's session id, one per peer connection.
+    /// Session id of the `o=` line, constant per peer connection.
     pub session: u64,
-    /// Origin's version, rising by one with each description.
+    /// Session version of the `o=` line, incremented for each description.
     pub version: u64,
     /// The engine's ICE user name fragment.
     pub ufrag: &'a str,
@@ -26,9 +26,9 @@ pub struct Outgoing<'a> {
     pub fingerprint: Fingerprint,
     /// DTLS role: the node's in answers, actpass in offers.
     pub setup: Setup,
-    /// Whether to say `a=extmap-allow-mixed`: in offers, and in answers to offers that do.
+    /// Whether to write `a=extmap-allow-mixed`. Set in offers, and in answers if it was offered.
     pub allows_mixed: bool,
-    /// Where the engine can be reached, best first.
+    /// The engine's ICE candidates, in order of preference.
     pub candidates: &'a [Candidate],
     /// Media sections, in order.
     pub sections: Vec<OutgoingSection>,
@@ -37,18 +37,18 @@ pub struct Outgoing<'a> {
 /// A media section to be written.
 #[derive(Debug)]
 pub struct OutgoingSection {
-    /// Its mid.
+    /// The `a=mid` value.
     pub mid: String,
-    /// What it is.
+    /// The section's content.
     pub body: Body,
 }
 
-/// What a section says.
+/// The content of an outgoing media section.
 #[derive(Debug)]
 pub enum Body {
-    /// Refused: port 0, the rest as offered.
+    /// A rejected section, which echoes the offered `m=` line with port 0.
     Rejected {
-        /// What it would carry.
+        /// The offered media type.
         media: Media,
         /// The offer's protocol.
         protocol: String,
@@ -59,46 +59,46 @@ pub enum Body {
     Data {
         /// SCTP port.
         port: u16,
-        /// Largest message the engine takes, bytes.
+        /// Maximum accepted message size in bytes.
         message_bytes_max: u64,
     },
     /// Audio or video.
     Media(Box<MediaBody>),
 }
 
-/// Audio or video.
+/// The content of an outgoing audio or video section.
 #[derive(Debug)]
 pub struct MediaBody {
     /// Audio or video.
     pub media: Media,
     /// The offer's protocol.
     pub protocol: String,
-    /// Seen from the engine.
+    /// The direction from the engine's point of view.
     pub direction: Direction,
-    /// Payload types, best first.
+    /// Payload types in order of preference.
     pub codecs: Vec<Accepted>,
     /// Header extensions.
     pub extensions: Vec<(Extension, u8)>,
-    /// Simulcast layers that the engine takes, in the offer's order.
+    /// The accepted simulcast rids, in the offer's order.
     pub rids: Vec<String>,
-    /// What the engine sends here.
+    /// The track that the engine sends on this section, if any.
     pub source: Option<Source>,
 }
 
 /// A track sent by the engine.
 #[derive(Debug)]
 pub struct Source {
-    /// Its names.
+    /// The stream id and track id.
     pub msid: Msid,
-    /// Media source.
+    /// The media SSRC.
     pub ssrc: u32,
-    /// Retransmission source.
+    /// The RTX SSRC.
     pub repair: Option<u32>,
     /// Canonical name; equal for all tracks that play in sync.
     pub cname: String,
 }
 
-/// Writes the text, lines ended by CR LF.
+/// Serializes a description, with CRLF line endings.
 #[must_use]
 pub fn write(outgoing: &Outgoing<'_>) -> String {
     let mut text = String::with_capacity(512 + outgoing.sections.len() * 1536);

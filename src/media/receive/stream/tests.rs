@@ -9,7 +9,7 @@ fn arrival(now: Instant, sequence: u16) -> Arrival {
         marker: false,
         codec: Codec::Vp8,
         clock_rate: 90_000,
-        carried: Carried::default(),
+        carried: ForwardedExtensions::default(),
         origin: Origin::Unknown,
         arrived: now,
     }
@@ -29,7 +29,7 @@ const DELTA: [u8; 8] = [0x90, 0x80, 0x05, 0x31, 0, 0, 0, 0];
 const KEY: [u8; 8] = [0x90, 0x80, 0x05, 0x30, 0, 0, 0x9d, 0x01];
 
 #[test]
-fn numbers_count_on_across_the_wrap_and_gaps_are_noted() {
+fn sequence_extends_across_wraparound_and_gaps_are_tracked() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut take = |sequence: u16| {
@@ -50,7 +50,7 @@ fn numbers_count_on_across_the_wrap_and_gaps_are_noted() {
 }
 
 #[test]
-fn a_repair_fills_the_gap_and_measures_the_round_trip() {
+fn retransmission_fills_the_gap_and_samples_rtt() {
     let now = crate::test_epoch();
     let mut stream = stream();
     for sequence in [10, 12, 13, 14] {
@@ -78,7 +78,7 @@ fn a_repair_fills_the_gap_and_measures_the_round_trip() {
 }
 
 #[test]
-fn a_stream_that_starts_anew_is_a_new_generation() {
+fn sequence_discontinuity_starts_a_new_generation() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut take = |sequence: u16| stream.receive(now, &arrival(now, sequence), &DELTA, true);
@@ -87,15 +87,15 @@ fn a_stream_that_starts_anew_is_a_new_generation() {
     for _ in 0..STALE_MAX - 1 {
         assert_eq!(take(9_000), Err(Discard::TooOld));
     }
-    take(9_000).expect("insists");
-    take(9_001).expect("goes on");
+    take(9_000).expect("restarts the stream");
+    take(9_001).expect("in sequence");
     take(20_000).expect("jumps");
     assert_eq!(stream.generation, 2);
     assert!(stream.nack.is_empty());
 }
 
 #[test]
-fn an_expected_gap_is_not_lost() {
+fn expected_gap_is_not_nacked() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut numbered = arrival(now, 0);
@@ -109,13 +109,13 @@ fn an_expected_gap_is_not_lost() {
 }
 
 #[test]
-fn key_frames_are_found_and_answer_requests() {
+fn key_frame_clears_the_pending_request() {
     let now = crate::test_epoch();
     let mut stream = stream();
     stream
         .receive(now, &arrival(now, 1), &DELTA, true)
         .expect("new");
-    stream.key_frames.want();
+    stream.key_frames.request();
     assert!(stream.key_frames.take_due(now));
     let accepted = stream
         .receive(now, &arrival(now, 2), &KEY, true)
@@ -126,7 +126,7 @@ fn key_frames_are_found_and_answer_requests() {
 }
 
 #[test]
-fn an_idr_starts_where_its_frame_starts() {
+fn h264_key_frame_starts_at_its_parameter_sets() {
     let now = crate::test_epoch();
     let mut stream = stream();
     let mut take = |sequence: u16, timestamp: u32, payload: &[u8]| {
@@ -139,7 +139,7 @@ fn an_idr_starts_where_its_frame_starts() {
             .expect("new")
     };
     take(100, 1, &[0x41, 0]);
-    // The slice overtakes its parameter sets: no start until they are here.
+    // The IDR slice arrives before its parameter sets, so the frame start is still unknown.
     assert_eq!(take(103, 2, &[0x65, 0]).1, None);
     assert_eq!(take(102, 2, &[0x68, 0]).1, None);
     let (sequence, start) = take(101, 2, &[0x67, 0]);
@@ -156,7 +156,7 @@ fn the_ring_grows_with_the_packet_rate_up_to_its_bound() {
             .receive(now, &arrival(now, sequence), &DELTA, true)
             .expect("new");
         now += Duration::from_millis(1);
-        stream.housekeep(now);
+        stream.update_rates(now);
     }
     assert_eq!(stream.ring.capacity(), SLOTS_MAX);
     let expected = 8.0 * DELTA.len() as f64 * 1_000.0;

@@ -1,4 +1,4 @@
-//! Everything written is read back; the `rtc-rtcp` crate agrees; arbitrary bytes do not panic.
+//! RTCP round trips, cross-checked with the `rtc-rtcp` crate, and malformed input.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -28,7 +28,7 @@ fn accepted_by_rtc_rtcp(bytes: &[u8]) -> usize {
 }
 
 #[test]
-fn reports_survive() {
+fn reports_round_trip() {
     let block = ReportBlock {
         ssrc: 5,
         fraction_lost: 200,
@@ -66,7 +66,7 @@ fn reports_survive() {
 }
 
 #[test]
-fn feedback_survives() {
+fn pli_and_remb_round_trip() {
     let bytes = written(|writer| {
         assert!(writer.pli(1, 2));
         assert!(writer.remb(1, 1_234_567_890, &[2, 3]));
@@ -82,7 +82,7 @@ fn feedback_survives() {
 }
 
 #[test]
-fn a_full_intra_request_names_its_streams() {
+fn fir_yields_its_ssrcs() {
     let bytes = [
         0x84, 206, 0, 4, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 42, 7, 0, 0, 0,
     ];
@@ -100,14 +100,14 @@ fn truncated_packets_are_refused() {
     for len in 1..bytes.len() {
         assert!(packets(&bytes[..len]).any(|packet| packet.is_err()));
     }
-    let mut lies = bytes;
-    lies[0] = 0x9f; // 31 blocks announced
-    assert!(packets(&lies).any(|packet| packet.is_err()));
+    let mut wrong_count = bytes;
+    wrong_count[0] = 0x9f; // 31 blocks announced
+    assert!(packets(&wrong_count).any(|packet| packet.is_err()));
 }
 
 proptest! {
     #[test]
-    fn any_nack_list_survives(start in any::<u16>(), steps in proptest::collection::vec(1_u16..40, 1..60)) {
+    fn any_nack_list_round_trips(start in any::<u16>(), steps in proptest::collection::vec(1_u16..40, 1..60)) {
         let mut next = start;
         let mut sequences = vec![];
         for step in steps {

@@ -276,10 +276,10 @@ impl Publisher {
     fn send_packet(&mut self, index: usize, timestamp: u32, marker: bool, payload: &[u8]) {
         let mut wrapped = vec![];
         if let Some((before, at)) = &mut self.before {
-            let earlier =
+            let redundant =
                 (!before.is_empty()).then_some((timestamp.wrapping_sub(*at), &before[..]));
-            wrapped.resize(red::len(earlier, payload), 0);
-            red::write(&mut wrapped, 111, earlier, payload);
+            wrapped.resize(red::len(redundant, payload), 0);
+            red::write(&mut wrapped, 111, redundant, payload);
             (*before, *at) = (payload.to_vec(), timestamp);
         }
         let payload = if self.before.is_some() {
@@ -589,7 +589,7 @@ impl Subscriber {
         }
         if self.section.pt == 63 {
             let blocks = red::parse(payload).expect("well formed");
-            self.repeated += blocks.earlier.iter().flatten().count();
+            self.repeated += blocks.redundant.iter().flatten().count();
             payload = blocks.primary;
         }
         let number = self
@@ -709,7 +709,13 @@ impl Subscriber {
             payloads.push(payload);
             if self.section.pt == 63 {
                 let blocks = red::parse(payload).expect("well formed");
-                payloads.extend(blocks.earlier.into_iter().flatten().map(|(_, block)| block));
+                payloads.extend(
+                    blocks
+                        .redundant
+                        .into_iter()
+                        .flatten()
+                        .map(|(_, block)| block),
+                );
             }
         }
         let tails = payloads

@@ -1,4 +1,4 @@
-//! Codecs: what a client is told to send, and what it is not sent because it cannot play it.
+//! Tests of codec selection for publishers and of unsupported codecs on subscribers.
 
 use flotilla_model::track::Encryption;
 
@@ -8,7 +8,7 @@ use crate::peer::sdp::codec::Profile;
 
 const JS_V0_CID: &str = "b86d86f1-3479-4e06-b430-7fce90dad66f";
 const JS_V0_AUDIO_CID: &str = "9087e8d2-2268-4e86-8fba-7cab58891f06";
-/// H.264 and its retransmissions in Chromium's offers.
+/// The H.264 and RTX payload types in Chromium's offers.
 const H264: &str = "102 103 108 109 116 117";
 
 /// An offer that prefers these payload types for video, as Safari and `setCodecPreferences` do.
@@ -20,16 +20,16 @@ fn preferring(sdp: &str, first: &str) -> String {
         if !head.starts_with("m=video") {
             return line.to_owned();
         }
-        let wanted: Vec<&str> = first.split(' ').collect();
-        let rest = formats.split(' ').filter(|pt| !wanted.contains(pt));
-        let formats: Vec<&str> = wanted.iter().copied().chain(rest).collect();
+        let expected: Vec<&str> = first.split(' ').collect();
+        let rest = formats.split(' ').filter(|pt| !expected.contains(pt));
+        let formats: Vec<&str> = expected.iter().copied().chain(rest).collect();
         format!("{head} UDP/TLS/RTP/SAVPF {}", formats.join(" "))
     };
     let lines = sdp.lines().map(reorder).collect::<Vec<_>>();
     lines.join("\r\n") + "\r\n"
 }
 
-/// A camera that is to be sent with this codec; empty: any.
+/// Returns a video track that prefers `mime`. An empty string means no preference.
 fn camera(sid: &str, cid: &str, mime: &str) -> Box<Track> {
     let mut camera = track(sid, Kind::Video, cid, &[Quality::High]);
     camera.codecs[0].mime = mime.to_owned();
@@ -44,15 +44,15 @@ fn names(section: &sdp::Section) -> Vec<String> {
     names
 }
 
-fn described_mime(bench: &mut Bench) -> Vec<(String, String)> {
-    let described = bench.negotiation.take_described().into_iter();
+fn described_mime(fixture: &mut Fixture) -> Vec<(String, String)> {
+    let described = fixture.negotiation.take_described().into_iter();
     described
         .map(|(track, codecs)| (track.to_string(), codecs[0].mime.clone()))
         .collect()
 }
 
 #[test]
-fn the_codec_asked_for_is_sent_in_every_order_of_the_offer() {
+fn announced_codec_is_selected_regardless_of_offer_order() {
     let offers = [
         (PeerRole::Publisher, captures::JS_V0_VIDEO, JS_V0_CID, 0),
         (PeerRole::Single, captures::JS_V1_BOTH, JS_VIDEO_CID, 7),
@@ -60,126 +60,129 @@ fn the_codec_asked_for_is_sent_in_every_order_of_the_offer() {
     for (role, offer, cid, index) in offers {
         for first in ["96 97", H264, "45 46"] {
             for (mime, name) in [("video/h264", "H264"), ("video/vp8", "VP8")] {
-                let mut bench = Bench::new(role);
-                bench
+                let mut fixture = Fixture::new(role);
+                fixture
                     .negotiation
-                    .publish(bench.now, camera("TR_VC", cid, mime));
+                    .publish(fixture.now, camera("TR_VC", cid, mime));
                 let offer = preferring(offer, first);
-                let (answer, _) = bench.offer(&offer);
+                let (answer, _) = fixture.offer(&offer);
                 let section = &answer.sections[index];
                 assert_eq!(names(section), [name], "{role:?} {first}");
                 assert!(section.codecs.iter().any(|codec| codec.name == "rtx"));
                 assert_eq!(
-                    described_mime(&mut bench),
+                    described_mime(&mut fixture),
                     [("TR_VC".to_owned(), mime.to_owned())]
                 );
-                assert_eq!(bench.negotiation.receive_sections()[0].codecs[0].mime, mime);
-                // The same offer again, from the client or after a restart of ICE, changes nothing.
-                assert_eq!(bench.offer(&offer).0.sections, answer.sections);
+                assert_eq!(
+                    fixture.negotiation.receive_sections()[0].codecs[0].mime,
+                    mime
+                );
+                // Repeating the offer, as an ICE restart does, yields the same answer.
+                assert_eq!(fixture.offer(&offer).0.sections, answer.sections);
             }
         }
     }
 }
 
 #[test]
-fn a_client_that_forgets_codecs_keeps_the_others_behind_the_one_meant() {
+fn forgets_codecs_quirk_lists_other_codecs_after_the_selected_one() {
     for (mime, order) in [
         ("video/h264", ["H264", "VP8"]),
         ("video/vp8", ["VP8", "H264"]),
     ] {
-        let mut bench = Bench::new(PeerRole::Publisher);
-        bench.negotiation.set_quirks(Quirks {
+        let mut fixture = Fixture::new(PeerRole::Publisher);
+        fixture.negotiation.set_quirks(Quirks {
             forgets_codecs: true,
             ..Quirks::default()
         });
-        bench
+        fixture
             .negotiation
-            .publish(bench.now, camera("TR_VC", JS_V0_CID, mime));
-        let (answer, _) = bench.offer(captures::JS_V0_VIDEO);
+            .publish(fixture.now, camera("TR_VC", JS_V0_CID, mime));
+        let (answer, _) = fixture.offer(captures::JS_V0_VIDEO);
         assert_eq!(names(&answer.sections[0]), order);
-        let described = described_mime(&mut bench);
+        let described = described_mime(&mut fixture);
         assert_eq!(described, [("TR_VC".to_owned(), mime.to_owned())]);
     }
 }
 
 #[test]
-fn a_client_with_weak_h264_is_not_asked_for_it() {
-    let mut bench = Bench::new(PeerRole::Publisher);
-    bench.negotiation.set_quirks(Quirks {
+fn no_h264_quirk_excludes_h264_from_the_answer() {
+    let mut fixture = Fixture::new(PeerRole::Publisher);
+    fixture.negotiation.set_quirks(Quirks {
         no_h264: true,
         forgets_codecs: true,
         ..Quirks::default()
     });
-    bench
+    fixture
         .negotiation
-        .publish(bench.now, camera("TR_VC", JS_V0_CID, "video/h264"));
-    let (answer, _) = bench.offer(&preferring(captures::JS_V0_VIDEO, H264));
+        .publish(fixture.now, camera("TR_VC", JS_V0_CID, "video/h264"));
+    let (answer, _) = fixture.offer(&preferring(captures::JS_V0_VIDEO, H264));
     assert_eq!(names(&answer.sections[0]), ["VP8"]);
 }
 
 #[test]
-fn without_a_wish_the_offer_decides() {
+fn first_offered_codec_is_selected_without_a_preference() {
     for (first, name) in [("96 97", "VP8"), (H264, "H264")] {
-        let mut bench = Bench::new(PeerRole::Publisher);
-        bench
+        let mut fixture = Fixture::new(PeerRole::Publisher);
+        fixture
             .negotiation
-            .publish(bench.now, camera("TR_VC", JS_V0_CID, ""));
-        let (answer, _) = bench.offer(&preferring(captures::JS_V0_VIDEO, first));
+            .publish(fixture.now, camera("TR_VC", JS_V0_CID, ""));
+        let (answer, _) = fixture.offer(&preferring(captures::JS_V0_VIDEO, first));
         assert_eq!(names(&answer.sections[0]), [name]);
-        // Another order later does not change the codec under the subscribers.
-        let (answer, _) = bench.offer(&preferring(captures::JS_V0_VIDEO, "45 46"));
+        // A later offer with another order does not change the codec.
+        let (answer, _) = fixture.offer(&preferring(captures::JS_V0_VIDEO, "45 46"));
         assert_eq!(names(&answer.sections[0]), [name]);
     }
 }
 
 #[test]
-fn a_codec_that_is_not_offered_gives_way_and_the_record_says_so() {
-    let mut bench = Bench::new(PeerRole::Publisher);
-    bench
+fn unoffered_codec_preference_falls_back_to_an_offered_codec() {
+    let mut fixture = Fixture::new(PeerRole::Publisher);
+    fixture
         .negotiation
-        .publish(bench.now, camera("TR_VC", JS_V0_CID, "video/h265"));
-    let (answer, _) = bench.offer(captures::JS_V0_VIDEO);
+        .publish(fixture.now, camera("TR_VC", JS_V0_CID, "video/h265"));
+    let (answer, _) = fixture.offer(captures::JS_V0_VIDEO);
     assert_eq!(names(&answer.sections[0]), ["VP8"]);
-    let described = described_mime(&mut bench);
+    let described = described_mime(&mut fixture);
     assert_eq!(described, [("TR_VC".to_owned(), "video/vp8".to_owned())]);
 }
 
 #[test]
-fn the_profile_that_every_decoder_takes_comes_first() {
-    // A phone's order: high, then constrained baseline.
+fn answer_lists_constrained_baseline_before_high_profile() {
+    // Phones offer the high profile before constrained baseline.
     let phone = preferring(captures::JS_V0_VIDEO, "102 108")
         .replace("profile-level-id=42001f", "profile-level-id=640c1f");
-    let mut bench = Bench::new(PeerRole::Publisher);
-    bench
+    let mut fixture = Fixture::new(PeerRole::Publisher);
+    fixture
         .negotiation
-        .publish(bench.now, camera("TR_VC", JS_V0_CID, "video/h264"));
-    let (answer, _) = bench.offer(&phone);
+        .publish(fixture.now, camera("TR_VC", JS_V0_CID, "video/h264"));
+    let (answer, _) = fixture.offer(&phone);
     assert_eq!(answer.sections[0].codecs[0].pt, 108);
 }
 
 #[test]
-fn a_request_after_the_offer_counts_from_the_next_one_on() {
-    let mut bench = Bench::new(PeerRole::Single);
-    let (answer, _) = bench.offer(captures::JS_V1_BOTH);
+fn late_codec_preference_triggers_renegotiation() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    let (answer, _) = fixture.offer(captures::JS_V1_BOTH);
     assert_eq!(names(&answer.sections[7]), ["VP8"]);
-    bench
+    fixture
         .negotiation
-        .publish(bench.now, camera("TR_VC", JS_VIDEO_CID, "video/h264"));
-    let described = described_mime(&mut bench);
-    assert_eq!(described[0].1, "video/vp8", "what is sent until then");
+        .publish(fixture.now, camera("TR_VC", JS_VIDEO_CID, "video/h264"));
+    let described = described_mime(&mut fixture);
+    assert_eq!(described[0].1, "video/vp8", "until renegotiation");
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 0 })
     );
-    let (answer, _) = bench.offer(captures::JS_V1_BOTH);
+    let (answer, _) = fixture.offer(captures::JS_V1_BOTH);
     assert_eq!(names(&answer.sections[7]), ["H264"]);
-    assert_eq!(described_mime(&mut bench)[0].1, "video/h264");
-    assert_eq!(bench.due(), None);
+    assert_eq!(described_mime(&mut fixture)[0].1, "video/h264");
+    assert_eq!(fixture.due(), None);
 }
 
 #[test]
 fn each_track_has_its_own_codec() {
-    // The second camera, on a section of its own behind the first.
+    // Append a section for a second camera.
     let (_, camera_section) = captures::JS_V0_VIDEO
         .split_once("m=video")
         .expect("a section");
@@ -187,58 +190,59 @@ fn each_track_has_its_own_codec() {
         .replace("a=mid:0", "a=mid:5")
         .replace(JS_V0_CID, "second");
     let offer = format!("{}{second}", captures::JS_V0_VIDEO).replace("BUNDLE 0", "BUNDLE 0 5");
-    let mut bench = Bench::new(PeerRole::Publisher);
-    bench
+    let mut fixture = Fixture::new(PeerRole::Publisher);
+    fixture
         .negotiation
-        .publish(bench.now, camera("TR_V1", JS_V0_CID, "video/h264"));
-    bench
+        .publish(fixture.now, camera("TR_V1", JS_V0_CID, "video/h264"));
+    fixture
         .negotiation
-        .publish(bench.now, camera("TR_V2", "second", "video/vp8"));
-    let (answer, _) = bench.offer(&offer);
+        .publish(fixture.now, camera("TR_V2", "second", "video/vp8"));
+    let (answer, _) = fixture.offer(&offer);
     assert_eq!(names(&answer.sections[0]), ["H264"]);
     assert_eq!(names(&answer.sections[1]), ["VP8"]);
 }
 
 #[test]
-fn a_node_that_takes_over_keeps_the_codec() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench
+fn restore_keeps_the_negotiated_codec() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture
         .negotiation
-        .publish(bench.now, camera("TR_VC", JS_VIDEO_CID, "video/h264"));
-    let (_, written) = bench.offer(captures::JS_V1_BOTH);
+        .publish(fixture.now, camera("TR_VC", JS_VIDEO_CID, "video/h264"));
+    let (_, written) = fixture.offer(captures::JS_V1_BOTH);
     let descriptions = (captures::JS_V1_BOTH.into(), written.sdp.as_str().into());
-    let mut taker = Negotiation::restore(
-        bench.now,
+    let mut restored = Negotiation::restore(
+        fixture.now,
         PeerRole::Single,
         Limits::default(),
         Some(descriptions),
         &[],
-        &mut bench.rng,
+        &mut fixture.rng,
     )
     .expect("usable descriptions");
-    taker.publish(bench.now, camera("TR_VC", JS_VIDEO_CID, "video/h264"));
-    let received = taker.receive_sections();
+    restored.publish(fixture.now, camera("TR_VC", JS_VIDEO_CID, "video/h264"));
+    let received = restored.receive_sections();
     assert_eq!(received[0].codecs[0].mime, "video/h264");
 }
 
-/// Opus parameters and codec names of the answer to a microphone announced like this.
+/// Publishes an audio track modified by `change`. Returns the answer's codec names, its Opus
+/// parameters and the track's recorded fmtp.
 fn microphone(change: impl Fn(&mut Track), offer: &str) -> (Vec<String>, Vec<String>, String) {
     let mut microphone = track("TR_AM", Kind::Audio, JS_V0_AUDIO_CID, &[Quality::High]);
     change(&mut microphone);
-    let mut bench = Bench::new(PeerRole::Publisher);
-    bench.negotiation.publish(bench.now, microphone);
-    let (answer, _) = bench.offer(offer);
+    let mut fixture = Fixture::new(PeerRole::Publisher);
+    fixture.negotiation.publish(fixture.now, microphone);
+    let (answer, _) = fixture.offer(offer);
     let section = &answer.sections[1];
     let opus = section.codecs.iter().find(|codec| codec.name == "opus");
     let fmtp = &opus.expect("Opus").fmtp;
-    let recorded = bench.negotiation.take_described()[0].1[0].fmtp.clone();
+    let recorded = fixture.negotiation.take_described()[0].1[0].fmtp.clone();
     let parameters = fmtp.split(';').map(str::to_owned).collect();
     (names(section), parameters, recorded)
 }
 
 #[test]
-fn sound_is_sent_as_the_track_was_announced() {
-    let has = |parameters: &[String], wanted: &str| parameters.iter().any(|p| p == wanted);
+fn answer_follows_announced_stereo_dtx_and_red_settings() {
+    let has = |parameters: &[String], expected: &str| parameters.iter().any(|p| p == expected);
     let (codecs, speech, recorded) = microphone(|_| {}, captures::JS_V0_AUDIO);
     assert_eq!(codecs, ["red", "opus"]);
     assert!(flotilla_model::track::is_red(&recorded));
@@ -256,7 +260,7 @@ fn sound_is_sent_as_the_track_was_announced() {
     assert!(has(&music, "stereo=1") && has(&music, "maxaveragebitrate=510000"));
     assert!(!has(&music, "usedtx=1"));
 
-    // A client says that it can play stereo, which says nothing of what it sends.
+    // An offered `stereo=1` describes playback and must not enable stereo publishing.
     let plays = captures::JS_V0_AUDIO.replace("minptime=10", "minptime=10;stereo=1;usedtx=1");
     let (_, speech, _) = microphone(|track| track.disable_dtx = true, &plays);
     assert!(!has(&speech, "stereo=1") && !has(&speech, "usedtx=1"));
@@ -268,24 +272,24 @@ fn sound_is_sent_as_the_track_was_announced() {
         |track| track.encryption = Encryption::Gcm,
         captures::JS_V0_AUDIO,
     );
-    assert_eq!(codecs, ["opus"], "encrypted blocks cannot be taken apart");
+    assert_eq!(codecs, ["opus"], "encrypted blocks cannot be split");
     let asked = |track: &mut Track| track.codecs[0].mime = "audio/opus".to_owned();
     assert_eq!(microphone(asked, captures::JS_V0_AUDIO).0, ["opus"]);
 }
 
 #[test]
 fn subscribers_are_offered_stereo_and_red() {
-    let mut bench = Bench::new(PeerRole::Subscriber);
+    let mut fixture = Fixture::new(PeerRole::Subscriber);
     let (music, speech) = (TrackSid::from("TR_MUSIC"), TrackSid::from("TR_SPEECH"));
     for (sid, format) in [(&music, Format::Opus), (&speech, Format::Red)] {
         let stream = format!("PA_x|{sid}");
-        bench
+        fixture
             .negotiation
-            .subscribe(bench.now, sid, &stream, Kind::Audio, Some(format));
+            .subscribe(fixture.now, sid, &stream, Kind::Audio, Some(format));
     }
-    bench.negotiation.set_stereo(&music, true);
-    assert_eq!(bench.due(), Some(Due::Offer));
-    let (id, offer, written) = bench.write_offer();
+    fixture.negotiation.set_stereo(&music, true);
+    assert_eq!(fixture.due(), Some(Due::Offer));
+    let (id, offer, written) = fixture.write_offer();
     let [_, music, speech] = &offer.sections[..] else {
         panic!("data and two tracks: {written:?}");
     };
@@ -294,145 +298,149 @@ fn subscribers_are_offered_stereo_and_red() {
     assert_eq!(names(speech), ["red", "opus"]);
     assert_eq!(speech.codecs[0].fmtp, "111/111");
     assert!(!speech.codecs[1].fmtp.contains("stereo"));
-    // A client without RED gets the Opus in it.
+    // A client without RED gets plain Opus.
     let answer = client_answer(&offer, &written.sdp, |_, line| {
         line.replace(" 63", "").replace("red/48000", "none/48000")
     });
-    bench
+    fixture
         .negotiation
-        .handle_answer(bench.now, id, &answer)
+        .handle_answer(fixture.now, id, &answer)
         .expect("a good answer");
-    let sent = bench.negotiation.send_sections();
+    let sent = fixture.negotiation.send_sections();
     assert_eq!([sent[0].pt, sent[1].pt], [111, 111]);
 }
 
 #[test]
-fn a_client_that_does_not_play_red_gets_plain_opus() {
+fn no_red_quirk_selects_plain_opus() {
     let speech = TrackSid::from("TR_SPEECH");
-    let subscribe = |bench: &mut Bench| {
+    let subscribe = |fixture: &mut Fixture| {
         let quirks = Quirks {
             no_red: true,
             ..Quirks::default()
         };
-        bench.negotiation.set_quirks(quirks);
+        fixture.negotiation.set_quirks(quirks);
         let stream = "PA_x|TR_SPEECH";
-        bench
+        fixture
             .negotiation
-            .subscribe(bench.now, &speech, stream, Kind::Audio, Some(Format::Red));
+            .subscribe(fixture.now, &speech, stream, Kind::Audio, Some(Format::Red));
     };
-    let mut bench = Bench::new(PeerRole::Subscriber);
-    subscribe(&mut bench);
-    assert_eq!(bench.due(), Some(Due::Offer));
-    assert_eq!(names(&bench.write_offer().1.sections[1]), ["opus"]);
+    let mut fixture = Fixture::new(PeerRole::Subscriber);
+    subscribe(&mut fixture);
+    assert_eq!(fixture.due(), Some(Due::Offer));
+    assert_eq!(names(&fixture.write_offer().1.sections[1]), ["opus"]);
 
-    let mut bench = Bench::new(PeerRole::Single);
-    subscribe(&mut bench);
-    let (_, written) = bench.offer(captures::JS_V1_JOIN);
-    assert_eq!(bench.negotiation.send_sections()[0].pt, 111);
-    // Another node that takes over knows it by the answer.
-    let taker = Negotiation::restore(
-        bench.now,
+    let mut fixture = Fixture::new(PeerRole::Single);
+    subscribe(&mut fixture);
+    let (_, written) = fixture.offer(captures::JS_V1_JOIN);
+    assert_eq!(fixture.negotiation.send_sections()[0].pt, 111);
+    // After a takeover, the new home infers from the answer that RED is disabled.
+    let restored = Negotiation::restore(
+        fixture.now,
         PeerRole::Single,
         Limits::default(),
         Some((captures::JS_V1_JOIN.into(), written.sdp.as_str().into())),
         &[],
-        &mut bench.rng,
+        &mut fixture.rng,
     );
-    let taker = taker.expect("usable descriptions");
-    let mut codecs = taker.sections.iter().flat_map(|section| &section.codecs);
+    let restored = restored.expect("usable descriptions");
+    let mut codecs = restored.sections.iter().flat_map(|section| &section.codecs);
     assert!(codecs.all(|codec| codec.format != Format::Red));
 }
 
-fn subscribe_h264(bench: &mut Bench, sid: &str) {
+fn subscribe_h264(fixture: &mut Fixture, sid: &str) {
     let format = Format::H264(Profile::ConstrainedBaseline);
     let stream = format!("PA_x|{sid}");
     let sid = TrackSid::from(sid);
-    bench
+    fixture
         .negotiation
-        .subscribe(bench.now, &sid, &stream, Kind::Video, Some(format));
+        .subscribe(fixture.now, &sid, &stream, Kind::Video, Some(format));
 }
 
 #[test]
-fn a_v0_subscriber_without_the_codec_is_told_once_and_gets_other_tracks() {
-    let mut bench = Bench::new(PeerRole::Subscriber);
-    subscribe_h264(&mut bench, "TR_V1");
-    let answer = |bench: &mut Bench| {
-        bench.await_offer();
-        let (id, offer, written) = bench.write_offer();
+fn v0_unsupported_codec_is_reported_once_and_frees_the_section() {
+    let mut fixture = Fixture::new(PeerRole::Subscriber);
+    subscribe_h264(&mut fixture, "TR_V1");
+    let answer = |fixture: &mut Fixture| {
+        fixture.await_offer();
+        let (id, offer, written) = fixture.write_offer();
         let answer = client_answer(&offer, &written.sdp, |_, line| line.replace("H264/", "X/"));
-        bench
+        fixture
             .negotiation
-            .handle_answer(bench.now, id, &answer)
+            .handle_answer(fixture.now, id, &answer)
             .expect("a good answer");
         written
     };
-    answer(&mut bench);
+    answer(&mut fixture);
     let refused = |sid: &str| Some(Due::CodecUnsupported(sid.into()));
-    assert_eq!(bench.negotiation.poll_due(bench.now), refused("TR_V1"));
-    assert!(bench.negotiation.send_sections().is_empty());
-    // The section is taken back, and serves a track that the client can play.
-    assert!(answer(&mut bench).mid_to_track.is_empty());
-    bench.now += REST;
-    bench.subscribe("TR_V2", Kind::Video);
-    let written = answer(&mut bench);
+    assert_eq!(fixture.negotiation.poll_due(fixture.now), refused("TR_V1"));
+    assert!(fixture.negotiation.send_sections().is_empty());
+    // The section is released and reused for a track with a supported codec.
+    assert!(answer(&mut fixture).mid_to_track.is_empty());
+    fixture.now += REUSE_DELAY;
+    fixture.subscribe("TR_V2", Kind::Video);
+    let written = answer(&mut fixture);
     assert_eq!(written.mid_to_track.get("1"), Some(&"TR_V2".into()));
-    assert_eq!(bench.negotiation.send_sections().len(), 1);
-    assert_eq!(bench.due(), None);
-    // The codec is not offered in vain a second time, and nothing is said twice.
-    subscribe_h264(&mut bench, "TR_V3");
-    subscribe_h264(&mut bench, "TR_V1");
-    assert_eq!(bench.negotiation.poll_due(bench.now), refused("TR_V3"));
-    assert_eq!(bench.negotiation.poll_due(bench.now), None);
-    // It was unsubscribed and is asked for anew.
-    bench.unsubscribe("TR_V1");
-    subscribe_h264(&mut bench, "TR_V1");
-    assert_eq!(bench.negotiation.poll_due(bench.now), refused("TR_V1"));
+    assert_eq!(fixture.negotiation.send_sections().len(), 1);
+    assert_eq!(fixture.due(), None);
+    // The unsupported codec is not offered again, and no track is reported twice.
+    subscribe_h264(&mut fixture, "TR_V3");
+    subscribe_h264(&mut fixture, "TR_V1");
+    assert_eq!(fixture.negotiation.poll_due(fixture.now), refused("TR_V3"));
+    assert_eq!(fixture.negotiation.poll_due(fixture.now), None);
+    // Resubscribing reports the track again.
+    fixture.unsubscribe("TR_V1");
+    subscribe_h264(&mut fixture, "TR_V1");
+    assert_eq!(fixture.negotiation.poll_due(fixture.now), refused("TR_V1"));
 }
 
 #[test]
-fn a_codec_known_late_may_turn_out_to_be_missing() {
-    let mut bench = Bench::new(PeerRole::Single);
+fn late_unsupported_codec_releases_the_section() {
+    let mut fixture = Fixture::new(PeerRole::Single);
     let without = captures::JS_V1_JOIN.replace("H264/", "X/");
     let sid = TrackSid::from("TR_V1");
-    bench
+    fixture
         .negotiation
-        .subscribe(bench.now, &sid, "PA_x|TR_V1", Kind::Video, None);
-    let (_, written) = bench.offer(&without);
+        .subscribe(fixture.now, &sid, "PA_x|TR_V1", Kind::Video, None);
+    let (_, written) = fixture.offer(&without);
     assert_eq!(written.mid_to_track.len(), 1);
     let h264 = Format::H264(Profile::ConstrainedBaseline);
-    assert!(bench.negotiation.set_format(bench.now, &sid, h264));
+    assert!(fixture.negotiation.set_format(fixture.now, &sid, h264));
     assert!(
-        bench
+        fixture
             .negotiation
             .deadline()
-            .is_some_and(|at| at <= bench.now)
+            .is_some_and(|at| at <= fixture.now)
     );
-    assert_eq!(bench.due(), Some(Due::CodecUnsupported(sid.clone())));
-    // The section that was promised to it is taken back.
+    assert_eq!(fixture.due(), Some(Due::CodecUnsupported(sid.clone())));
+    // The track's section is released.
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 0 })
     );
-    assert!(bench.offer(&without).1.mid_to_track.is_empty());
-    // The publisher goes over to a codec that the client has.
-    assert!(bench.negotiation.set_format(bench.now, &sid, Format::Vp8));
+    assert!(fixture.offer(&without).1.mid_to_track.is_empty());
+    // The publisher switches to a codec that the client supports.
+    assert!(
+        fixture
+            .negotiation
+            .set_format(fixture.now, &sid, Format::Vp8)
+    );
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 0 })
     );
-    assert_eq!(bench.offer(&without).1.mid_to_track.len(), 1);
+    assert_eq!(fixture.offer(&without).1.mid_to_track.len(), 1);
 }
 
 #[test]
-fn what_a_client_publishes_says_nothing_of_what_it_can_play() {
-    let mut bench = Bench::new(PeerRole::Single);
-    bench
+fn published_codec_does_not_restrict_subscriptions() {
+    let mut fixture = Fixture::new(PeerRole::Single);
+    fixture
         .negotiation
-        .publish(bench.now, camera("TR_VC", JS_V0_CID, "video/h264"));
-    bench.offer(captures::JS_V0_DATA);
-    bench.subscribe("TR_V1", Kind::Video);
+        .publish(fixture.now, camera("TR_VC", JS_V0_CID, "video/h264"));
+    fixture.offer(captures::JS_V0_DATA);
+    fixture.subscribe("TR_V1", Kind::Video);
     assert_eq!(
-        bench.due(),
+        fixture.due(),
         Some(Due::SectionsNeeded { audio: 0, video: 1 })
     );
 }

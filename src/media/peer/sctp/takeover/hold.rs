@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::peer::sctp::wire::{self, SACK};
-use crate::reach::Reach;
+use crate::reach::Reachability;
 
 /// How often it is looked whether others hear this node again.
 const LOOK: Duration = Duration::from_millis(20);
@@ -28,7 +28,7 @@ pub(crate) struct Hold {
     /// How long one waits at most; zero: none does.
     max: Duration,
     /// Who is not heard since the packet was to go waits longer.
-    reach: Option<Reach>,
+    reach: Option<Reachability>,
     /// Number of the last message that was given out.
     given: u64,
     /// Those of them that are not safe yet.
@@ -47,7 +47,7 @@ struct Waiting {
 }
 
 impl Hold {
-    pub(crate) const fn new(max: Duration, reach: Option<Reach>) -> Self {
+    pub(crate) const fn new(max: Duration, reach: Option<Reachability>) -> Self {
         Self {
             max,
             reach,
@@ -116,7 +116,7 @@ impl Hold {
     /// What is not safe by now is waited for no longer, unless this node may be cut off.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         let reach = self.reach.as_ref();
-        let is_heard = |since| reach.is_none_or(|reach| reach.is_heard_since(since));
+        let is_heard = |since| reach.is_none_or(|reach| reach.is_confirmed_since(since));
         let mut given_up = 0;
         for waiting in &mut self.waiting {
             if waiting.by > now {
@@ -204,12 +204,12 @@ mod tests {
     #[test]
     fn who_may_be_cut_off_acknowledges_nothing() {
         let now = crate::test_epoch();
-        let reach = Reach::new(now);
+        let reach = Reachability::new(now);
         let mut hold = Hold::new(MAX, Some(reach.clone()));
         let sack = packet(SACK, 1);
         let later = now + MAX / 2;
         assert_eq!((hold.give(), hold.pass(later, sack.clone())), (1, None));
-        reach.heard(later - MAX / 4);
+        reach.confirm(later - MAX / 4);
         hold.handle_timeout(later + MAX);
         assert_eq!(polled(&mut hold), [] as [Bytes; 0]);
         assert_eq!(hold.deadline(), Some(later + MAX + LOOK));
@@ -220,7 +220,7 @@ mod tests {
         );
         hold.take(1);
         assert_eq!(polled(&mut hold), std::slice::from_ref(&sack));
-        reach.heard(later + MAX);
+        reach.confirm(later + MAX);
         hold.handle_timeout(later + MAX * 2);
         assert_eq!(polled(&mut hold), [sack]);
         assert_eq!(hold.deadline(), None);
@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn who_was_cut_off_waits_for_as_long_again() {
         let now = crate::test_epoch();
-        let reach = Reach::new(now);
+        let reach = Reachability::new(now);
         let mut hold = Hold::new(MAX, Some(reach.clone()));
         let sack = packet(SACK, 1);
         let sent = now + MAX;
@@ -242,7 +242,7 @@ mod tests {
         hold.handle_timeout(sent + MAX);
         assert!(hold.may_lose(sent + MAX, false));
         let back = sent + MAX * 10;
-        reach.heard(back);
+        reach.confirm(back);
         hold.handle_timeout(back);
         assert!(
             hold.may_lose(back, false),
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!((hold.give(), hold.pass(sent, sack.clone())), (2, None));
         hold.handle_timeout(sent + MAX);
         let back = sent + MAX * 100;
-        reach.heard(back);
+        reach.confirm(back);
         hold.handle_timeout(back);
         assert_eq!(hold.deadline(), Some(back + AGAIN_MAX));
         hold.take(2);

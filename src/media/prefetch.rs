@@ -1,20 +1,20 @@
-//! Asks the processor for memory that will be needed soon.
+//! CPU cache prefetch hints.
 //!
-//! A frame goes to hundreds of subscribers, and what each has (its connection, its keys, its numbers) lies in a place
-//! of its own. Fan-out names them two subscribers ahead, or it would wait for memory at each.
+//! A frame goes to hundreds of subscribers, whose connections, keys and counters are scattered in
+//! memory. Fan-out prefetches two subscribers ahead to avoid a cache miss at each one.
 
-/// Bytes that the processor fetches at once.
+/// Cache line size in bytes.
 const LINE: usize = 64;
-/// More of a value is not fetched.
+/// Maximum number of bytes prefetched per value.
 const BYTES_MAX: usize = 1280;
 
-/// Begins to fetch a value, without waiting for it. Changes nothing.
+/// Starts loading a value into the CPU cache, without blocking.
 #[inline]
-pub(crate) fn fetch<T: ?Sized>(value: &T) {
-    lines(value).for_each(line);
+pub(crate) fn prefetch<T: ?Sized>(value: &T) {
+    lines(value).for_each(prefetch_line);
 }
 
-/// An address in each cache line of a value. A value that begins within a line may end in one more.
+/// Returns an address in each cache line of a value. An unaligned value may span an extra line.
 #[inline]
 fn lines<T: ?Sized>(value: &T) -> impl Iterator<Item = *const u8> {
     let start = std::ptr::from_ref(value).cast::<u8>();
@@ -25,24 +25,24 @@ fn lines<T: ?Sized>(value: &T) -> impl Iterator<Item = *const u8> {
 }
 
 #[cfg(target_arch = "x86_64")]
-#[expect(unsafe_code, reason = "there is no safe way to name an address")]
-fn line(address: *const u8) {
+#[expect(unsafe_code, reason = "prefetching has no safe API")]
+fn prefetch_line(address: *const u8) {
     use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-    // SAFETY: a hint; it reads nothing and is allowed for any address.
+    // SAFETY: a prefetch is only a hint and never faults, whatever the address.
     unsafe { _mm_prefetch(address.cast(), _MM_HINT_T0) }
 }
 
 #[cfg(target_arch = "aarch64")]
-#[expect(unsafe_code, reason = "there is no safe way to name an address")]
-fn line(address: *const u8) {
-    // SAFETY: a hint; it reads nothing and is allowed for any address.
+#[expect(unsafe_code, reason = "prefetching has no safe API")]
+fn prefetch_line(address: *const u8) {
+    // SAFETY: a prefetch is only a hint and never faults, whatever the address.
     unsafe {
         std::arch::asm!("prfm pldl1keep, [{0}]", in(reg) address, options(nostack, readonly, preserves_flags));
     }
 }
 
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-const fn line(_: *const u8) {}
+const fn prefetch_line(_: *const u8) {}
 
 #[cfg(test)]
 mod tests {
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_of_a_value_is_named_wherever_it_begins() {
+    fn lines_cover_the_value_at_any_alignment() {
         let memory = [0_u8; 4 * LINE];
         for (start, len) in
             (0..LINE).flat_map(|start| [1, 2, 28, 64, 65, 150].map(|len| (start, len)))
@@ -60,8 +60,8 @@ mod tests {
             let of_bytes = value
                 .iter()
                 .map(|byte| std::ptr::from_ref(byte).addr() / LINE);
-            let named: BTreeSet<_> = lines(value).map(|address| address.addr() / LINE).collect();
-            assert_eq!(named, of_bytes.collect(), "{len} bytes from {start}");
+            let covered: BTreeSet<_> = lines(value).map(|address| address.addr() / LINE).collect();
+            assert_eq!(covered, of_bytes.collect(), "{len} bytes from {start}");
         }
     }
 }
