@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_model::State;
-use flotilla_model::command::{Command, Entry, Origin, Reply};
-use flotilla_model::encoding::{ORIGINS_SINCE, encode_entry, state_hash};
+use flotilla_model::command::{Command, LoggedCommand, Origin, Reply};
+use flotilla_model::encoding::{UpgradePending, encode_proposal, state_hash};
 use flotilla_model::id::{NodeId, RequestId, Revision, UnixMillis};
 use flotilla_storage::{Health, Identity, Storage};
 use openraft::async_runtime::WatchReceiver;
@@ -364,7 +364,6 @@ impl Group {
     }
 
     /// A handle for the proposals of one session: the log refuses them once its participant is served elsewhere.
-    /// While a node reads no origins yet, they go without.
     #[must_use]
     pub fn with_origin(&self, origin: Origin) -> Self {
         Self {
@@ -375,25 +374,19 @@ impl Group {
 
     /// A command as it goes into the log.
     fn item(&self, request: RequestId, command: Command) -> Result<Item, ProposeError> {
-        // What is old here says less than what holds: the version never falls.
-        let state = self.state();
-        let active = state.version_for(&command);
-        let command = command.worded_for(active);
-        let version = command.since_version();
-        if version > active {
-            return Err(ProposeError::NotYet { version, active });
-        }
-        let entry = Entry {
+        let entry = LoggedCommand {
             // The leader's stamp on the batch counts.
             at: UnixMillis(0),
             request,
             command,
-            origin: self
-                .origin
-                .clone()
-                .filter(|_| state.all_read(ORIGINS_SINCE)),
+            origin: self.origin.clone(),
         };
-        let command = Bytes::from(encode_entry(&entry));
+        let command = encode_proposal(&self.state(), &entry)
+            .map(Bytes::from)
+            .map_err(|UpgradePending { version, active }| ProposeError::NotYet {
+                version,
+                active,
+            })?;
         if command.len() > COMMAND_MAX {
             return Err(ProposeError::TooLarge {
                 size: command.len(),

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_model::State;
-use flotilla_model::command::Entry;
+use flotilla_model::command::LoggedCommand;
 use flotilla_model::encoding::{decode_entry, decode_snapshot, encode_snapshot};
 use flotilla_model::id::{RequestId, UnixMillis};
 use flotilla_model::request::Requests;
@@ -292,7 +292,7 @@ impl Machine {
 
 /// A command of an entry. One that this program does not know is no command to pass over: the other
 /// nodes apply it. openraft stops the group on the error.
-fn read(id: impl Display, command: &[u8]) -> io::Result<Entry> {
+fn read(id: impl Display, command: &[u8]) -> io::Result<LoggedCommand> {
     decode_entry(command).map_err(|error| {
         io::Error::new(
             io::ErrorKind::InvalidData,
@@ -430,7 +430,7 @@ mod tests {
 
     #[test]
     fn a_command_of_a_newer_version_is_refused_by_name() {
-        let entry = Entry {
+        let entry = LoggedCommand {
             at: UnixMillis(1),
             request: RequestId(1),
             command: Command::Noop,

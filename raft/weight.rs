@@ -25,7 +25,9 @@ pub(crate) fn weight(state: &State, command: &Command, events: &[Event]) -> usiz
     let unseen = match command {
         Command::UpdateSubscriptions { room, identity, .. }
         | Command::SetSubscriptionPermission { room, identity, .. }
-        | Command::Extend { room, identity, .. }
+        | Command::UpdateDataTracks { room, identity, .. }
+        | Command::MoveParticipant { room, identity, .. }
+        | Command::ForwardParticipant { room, identity, .. }
         | Command::StoreDataBlob { room, identity, .. } => {
             let room = state.rooms.get(room);
             room.and_then(|room| room.participants.get(identity))
@@ -58,10 +60,9 @@ fn record_bytes(participant: &Participant) -> usize {
         entries(&mut participant.tracks.keys().map(|track| track.as_str().len())),
         entries(&mut participant.data_blobs.keys().map(Vec::len)),
     ];
-    let extension = &participant.extension;
-    let extended = extension.data_tracks.len()
-        + 2 * (extension.data_subscriptions.len() + extension.forwards.len());
-    participant.metadata.len() + extended * ENTRY + parts.iter().sum::<usize>()
+    let other_entries = participant.data_tracks.len()
+        + 2 * (participant.data_subscriptions.len() + participant.forwards.len());
+    participant.metadata.len() + other_entries * ENTRY + parts.iter().sum::<usize>()
 }
 
 fn record_of(change: &RoomEvent) -> Option<&Participant> {
@@ -84,7 +85,7 @@ fn record_of(change: &RoomEvent) -> Option<&Participant> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_model::command::{Entry, ParticipantUpdate};
+    use flotilla_model::command::{LoggedCommand, ParticipantUpdate};
     use flotilla_model::fixture::{join, node};
     use flotilla_model::id::{RequestId, UnixMillis};
     use flotilla_model::permission::SubscriptionPermission;
@@ -93,7 +94,7 @@ mod tests {
 
     /// Applies a command and weighs it.
     fn apply(state: &mut State, number: u128, command: Command) -> usize {
-        let entry = Entry {
+        let entry = LoggedCommand {
             at: UnixMillis(1),
             request: RequestId(number),
             command,

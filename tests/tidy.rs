@@ -31,7 +31,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         folder: "src/model",
         ours: &[],
-        outside: Outside::Only(&["serde", "thiserror", "postcard", "sha2", "imbl", "minicbor"]),
+        outside: Outside::Only(&["serde", "thiserror", "sha2", "imbl", "minicbor"]),
         pure: true,
     },
     Layer {

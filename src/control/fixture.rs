@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use flotilla_model::apply::Applied;
-use flotilla_model::command::{Command, Entry, Rehome, Rejection};
+use flotilla_model::command::{Command, LoggedCommand, Rehome, Rejection};
 use flotilla_model::event::Event;
-use flotilla_model::id::{BootId, Epoch, NodeId, RequestId, UnixMillis};
+use flotilla_model::id::{BootId, Epoch, Identity, NodeId, RequestId, RoomName, UnixMillis};
 use flotilla_model::{State, fixture};
 
 use crate::liveness::detector::View;
@@ -80,7 +80,7 @@ impl World {
 
     fn run(&mut self, command: Command) -> Applied {
         self.requests += 1;
-        self.state.apply(&Entry {
+        self.state.apply(&LoggedCommand {
             at: UnixMillis(1),
             request: RequestId(self.requests),
             command,
@@ -89,8 +89,11 @@ impl World {
     }
 
     fn epoch(&self) -> Epoch {
-        let room = self.state.rooms.get(&"r".into()).expect("exists");
-        room.participants.get(&"a".into()).expect("is in").epoch
+        let room = self.state.rooms.get(&RoomName::from("r")).expect("exists");
+        room.participants
+            .get(&Identity::from("a"))
+            .expect("is in")
+            .epoch
     }
 
     /// Moves participant `a` to node `home`.

@@ -44,10 +44,10 @@ impl Plan {
         };
         let is_named_elsewhere = |address: &IpAddr| {
             let mut others = state.nodes.values().filter(|other| other.id != self.node);
-            others.any(|other| !other.state.is_lost() && other.moving_addresses().contains(address))
+            others.any(|other| !other.state.is_lost() && other.floating_ips.contains(address))
         };
         let (mut held, mut owed) = (Vec::new(), Vec::new());
-        for address in record.moving_addresses() {
+        for &address in &record.floating_ips {
             let is_elsewhere = is_named_elsewhere(&address);
             if address == self.own && is_elsewhere {
                 continue;
@@ -82,9 +82,10 @@ mod tests {
             id: NodeId(id),
             boot: BootId(boot),
             state,
+            floating_ips: addresses,
             ..node
         };
-        let node = Arc::new(node.with_moving_addresses(&addresses));
+        let node = Arc::new(node);
         world.state.nodes.insert(NodeId(id), node);
     }
 

@@ -15,7 +15,7 @@ use flotilla_model::State;
 use flotilla_model::encoding::encoded_len;
 use flotilla_model::export::{Batch, Key, Record};
 use flotilla_model::id::{NodeId, Region, Revision, UnixMillis};
-use flotilla_model::region::{Founding, Import};
+use flotilla_model::region::{Bootstrap, Import};
 use thiserror::Error;
 
 /// Size at which an import stops adding records. Larger log entries delay joins.
@@ -40,7 +40,7 @@ pub enum BatchError {
         "the feed comes from a group that node {} bootstrapped in term {}, not from the region's current group: \
          empty the data folders of that group and let its nodes join again", .0.node, .0.term
     )]
-    OtherGroup(Founding),
+    OtherGroup(Bootstrap),
     /// The exporting region has lost a part of its log.
     #[error(
         "the feed is at revision {revision}, but {imported} is imported: if the region was restored from a backup, \
@@ -58,7 +58,7 @@ pub enum BatchError {
 #[derive(Debug)]
 pub struct Mirror {
     region: Region,
-    founding: Founding,
+    bootstrap: Bootstrap,
     revision: Revision,
     changed: Revision,
     records: BTreeMap<Key, Record>,
@@ -70,10 +70,10 @@ pub struct Mirror {
 impl Mirror {
     /// An empty copy.
     #[must_use]
-    pub fn new(region: Region, founding: Founding) -> Self {
+    pub fn new(region: Region, bootstrap: Bootstrap) -> Self {
         Self {
             region,
-            founding,
+            bootstrap,
             revision: Revision(0),
             changed: Revision(0),
             records: BTreeMap::new(),
@@ -94,8 +94,8 @@ impl Mirror {
     /// Fails if the batch does not follow the copy's revision or comes from another group. The copy
     /// is then unchanged.
     pub fn take(&mut self, now: Instant, batch: Batch, state: &State) -> Result<(), BatchError> {
-        if batch.founding != self.founding {
-            return Err(BatchError::OtherGroup(batch.founding));
+        if batch.bootstrap != self.bootstrap {
+            return Err(BatchError::OtherGroup(batch.bootstrap));
         }
         let imported = state.regions.imported(&self.region);
         if batch.revision < imported {
@@ -119,7 +119,7 @@ impl Mirror {
             self.pending.insert(key);
         }
         for record in batch.records {
-            if let Record::Participant(room, ..) | Record::ExtendedParticipant(room, ..) = &record {
+            if let Record::Participant(room, ..) = &record {
                 // Import the room again, because it may have closed in this region.
                 self.pending.insert(Key::Room(room.clone()));
             }
@@ -195,7 +195,7 @@ impl Mirror {
         let is_behind = state.regions.imported(&self.region) < self.changed;
         (bytes > 0 || is_behind).then(|| Import {
             region: self.region.clone(),
-            founding: self.founding.clone(),
+            bootstrap: self.bootstrap.clone(),
             revision: self.revision,
             is_complete: self.pending.is_empty(),
             records,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::RoomName;
-use flotilla_model::map::Map;
+use flotilla_model::map::{Map, changes};
 use flotilla_model::webhook::QueuedEvent;
 
 /// Maximum number of requests in flight to one receiver.
@@ -52,8 +52,7 @@ impl Delivery {
     /// Synchronizes the schedule with the receiver's replicated queue.
     pub fn handle_queue(&mut self, events: &Map<u64, Arc<QueuedEvent>>) {
         let before = std::mem::replace(&mut self.events, events.clone());
-        // Queued events are immutable, so comparing their numbers is enough.
-        for (number, old, new) in before.changes(events, |_, _| true) {
+        for (number, old, new) in changes(&before, events) {
             if let Some(new) = new {
                 let queue = self.rooms.entry(new.room.clone()).or_insert_with(|| {
                     self.ready.insert((0, *number, new.room.clone()));

@@ -7,9 +7,10 @@
 //! and routes true.
 
 mod agent;
+mod data_track;
 mod edit;
 mod expire;
-mod extension;
+mod forward;
 mod import;
 mod job;
 mod join;
@@ -28,64 +29,58 @@ mod webhook;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
-use crate::agent::{AgentCommand, Agents};
+use crate::agent::Agents;
 use crate::cluster::Node;
-use crate::command::{Command, Entry, Origin, Outcome, Rejection, Reply};
+use crate::command::{Command, LoggedCommand, Origin, Outcome, Rejection, Reply};
 use crate::deadline::{Deadlines, Due};
-use crate::encoding::{REGIONS_SINCE, VERSION_MIN};
+use crate::encoding::{VERSION_MIN, adapter};
 use crate::event::Event;
 use crate::id::{Identity, NodeId, ParticipantSid, Revision, RoomName, UnixMillis, Version};
 use crate::map::Map;
 use crate::participant::Participant;
 use crate::permission::Revocation;
-use crate::region::Regions;
+use crate::region::{RegionCommand, Regions};
 use crate::request::{Answer, Carried, Requests};
 use crate::room::Room;
 use crate::webhook::{JobNotice, Outbox};
 
 /// Everything one region's group agrees on. A copy costs a few reference counts: readers hold an
 /// `Arc<State>` while the next entry is applied to a copy.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
-#[serde(from = "Stored")]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct State {
     /// Entries applied.
+    #[n(0)]
     pub revision: Revision,
     /// Nodes by id.
+    #[cbor(n(1), with = "adapter")]
     pub nodes: Map<NodeId, Arc<Node>>,
     /// Rooms by name.
+    #[cbor(n(2), with = "adapter")]
     pub rooms: Map<RoomName, Arc<Room>>,
     /// Tokens revoked, per room and identity; they outlive the room.
+    #[cbor(n(3), with = "adapter")]
     pub revocations: Map<(RoomName, Identity), Revocation>,
     /// Requests applied, so that none applies twice.
+    #[n(4)]
     pub requests: Requests,
-    /// Other regions. Snapshots have them behind the state ([`crate::encoding`]).
-    #[serde(skip)]
+    /// Other regions.
+    #[n(5)]
     pub regions: Regions,
-    /// Workers. Behind the state too.
-    #[serde(skip)]
+    /// Workers.
+    #[n(6)]
     pub agents: Agents,
-    /// Webhook events that wait. Behind the state too.
-    #[serde(skip)]
+    /// Webhook events that wait.
+    #[n(7)]
     pub outbox: Outbox,
     /// Index of all deadlines; derived.
-    #[serde(skip)]
+    #[cbor(skip)]
     deadlines: Deadlines,
 }
 
-/// A [`State`] as encoded: without what is derived.
-#[derive(Deserialize)]
-struct Stored {
-    revision: Revision,
-    nodes: Map<NodeId, Arc<Node>>,
-    rooms: Map<RoomName, Arc<Room>>,
-    revocations: Map<(RoomName, Identity), Revocation>,
-    requests: Requests,
-}
-
 /// What applying one entry gave.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applied {
     /// The answer for whoever asked.
     pub result: Result<Reply, Rejection>,
@@ -127,7 +122,7 @@ impl State {
     /// Applies one entry. An entry whose request id was applied before changes nothing but the
     /// revision and gets an equivalent answer: the same outcome and version, with the record it is
     /// about as it is now.
-    pub fn apply(&mut self, entry: &Entry) -> Applied {
+    pub fn apply(&mut self, entry: &LoggedCommand) -> Applied {
         self.revision.0 += 1;
         if let Some(answer) = self.requests.answer(entry.request) {
             return Applied {
@@ -183,31 +178,20 @@ impl State {
     /// one registered. It never falls: whoever reads less is not taken in. Costs a look at every node.
     #[must_use]
     pub fn log_version(&self) -> u8 {
-        let read = self.nodes.values().map(|node| node.formats().log);
+        let read = self.nodes.values().map(|node| node.formats.log);
         read.min().unwrap_or(VERSION_MIN)
     }
 
-    /// The newest version in which a command may be proposed. Other regions import its effects, so
-    /// their nodes count too, except for imports and for what ends earlier work.
-    #[must_use]
-    pub fn version_for(&self, command: &Command) -> u8 {
-        let others = self.regions.nodes.values().filter(|_| match command {
-            Command::Region(_) | Command::Webhook(_) => false,
-            Command::Agent(command) => !matches!(
-                **command,
-                AgentCommand::RemoveWorker(_) | AgentCommand::UpdateJob(..)
-            ),
-            _ => true,
-        });
-        others
-            .map(|node| node.formats().log.max(REGIONS_SINCE))
+    /// Returns the newest encoding version in which `command` may be proposed.
+    ///
+    /// Nodes of other regions count, because they import the effects. For an import they do not count,
+    /// because the import itself may carry the records of their upgrade.
+    pub(crate) fn version_for(&self, command: &Command) -> u8 {
+        let is_import = matches!(command, Command::Region(command) if matches!(**command, RegionCommand::Import(_)));
+        let remote = self.regions.nodes.values().filter(|_| !is_import);
+        remote
+            .map(|node| node.formats.log)
             .fold(self.log_version(), u8::min)
-    }
-
-    /// Whether every node reads an encoding version. Costs nothing for what all programs read.
-    #[must_use]
-    pub fn all_read(&self, version: u8) -> bool {
-        version <= VERSION_MIN || version <= self.log_version()
     }
 
     /// Whether a token of `identity` for `room`, issued at `issued_at`, has been revoked.
@@ -231,48 +215,37 @@ impl State {
             ));
         }
         match command {
-            Command::JoinWith(join, setup) => {
-                self.with_setup(context, (&join.room, setup), |state, context| {
-                    state.join(context, join)
-                })
-            }
-            Command::PutRoomWith {
-                create,
-                options,
-                setup,
-            } => self.with_setup(context, (&create.name, setup), |state, context| {
-                state.put_room(context, create, options)
-            }),
-            Command::Extend {
+            Command::UpdateDataTracks {
                 room,
                 identity,
                 sid,
                 change,
-            } => self.extend(context, room, (identity, sid.as_ref()), change),
+            } => self.update_data_tracks(context, room, (identity, sid), change),
+            Command::MoveParticipant {
+                room,
+                identity,
+                destination,
+            } => self.move_participant(context, (room, identity), destination),
+            Command::ForwardParticipant {
+                room,
+                identity,
+                destination,
+                forwarded_sid,
+            } => self.forward_participant(context, (room, identity), destination, forwarded_sid),
             Command::Agent(command) => self.run_agent(context, command),
             Command::Webhook(command) => self.run_webhook(command),
             Command::Rejoin(join) => self.rejoin(context, join),
             Command::Region(command) => self.run_region(context, command),
             Command::PutNode(node) => self.put_node(context, node),
             Command::SetNodeState { node, state } => self.set_node_state(context, *node, *state),
-            Command::RemoveNodeV1 { node } => self.remove_node_v1(context, *node),
-            Command::NodeLostV1 { node, boot } => self.lose_node_v1(context, *node, *boot),
             Command::RemoveNode { node } => self.remove_node(context, *node),
-            Command::NodeLost { node, boot, cause } => {
-                self.lose_node(context, *node, *boot, *cause)
-            }
-            Command::NodeLostTo {
+            Command::NodeLost {
                 node,
                 boot,
+                returns,
                 cause,
-                taker,
-            } => self.lose_node_to(context, (*node, *boot), *cause, *taker),
-            Command::NodeLostIn {
-                node,
-                stint,
-                cause,
-                taker,
-            } => self.lose_node_in(context, (*node, *stint), *cause, *taker),
+                successor,
+            } => self.lose_node(context, (*node, *boot, *returns), *cause, *successor),
             Command::NodeReturns { node, boot } => self.return_node(context, *node, *boot),
             Command::ReleaseAddresses {
                 node,
@@ -280,12 +253,24 @@ impl State {
                 addresses,
             } => self.release_addresses(context, *node, *boot, addresses),
             Command::CreateRoom(create) => self.create_room(context, create),
-            Command::PutRoom { create, options } => self.put_room(context, create, options),
+            Command::PutRoom {
+                create,
+                options,
+                setup,
+            } => self.with_setup(
+                context,
+                (&create.name, setup.as_deref()),
+                |state, context| state.put_room(context, create, options),
+            ),
             Command::DeleteRoom { room } => self.delete_room(context, room),
             Command::SetRoomMetadata { room, metadata } => {
                 self.set_room_metadata(context, room, metadata)
             }
-            Command::Join(join) => self.join(context, join),
+            Command::Join(join) => self.with_setup(
+                context,
+                (&join.room, join.setup.as_deref()),
+                |state, context| state.join(context, join),
+            ),
             Command::Activate {
                 room,
                 identity,
@@ -297,21 +282,16 @@ impl State {
                 sid,
                 reason,
                 revoke_before,
+                epoch,
             } => {
                 let leave = participant::Leave {
                     sid: sid.as_ref(),
                     reason: *reason,
                     revoke_before: *revoke_before,
+                    epoch: *epoch,
                 };
                 self.leave(context, room, identity, &leave)
             }
-            Command::Depart {
-                room,
-                identity,
-                sid,
-                epoch,
-                reason,
-            } => self.depart(context, room, (identity, sid, *epoch), *reason),
             Command::UpdateParticipant {
                 room,
                 identity,
@@ -389,9 +369,7 @@ impl State {
             },
             Carried::Room => Outcome::Room(Arc::clone(self.room(room_of(command)?)?)),
             Carried::Joined => {
-                let (Command::Join(join) | Command::JoinWith(join, _) | Command::Rejoin(join)) =
-                    command
-                else {
+                let (Command::Join(join) | Command::Rejoin(join)) = command else {
                     return Err(Rejection::StaleSession);
                 };
                 let (room, participant) = self.session(&join.room, &join.identity, &join.sid)?;
@@ -421,13 +399,27 @@ impl State {
         Ok(Reply { version, outcome })
     }
 
-    /// Gives a decoded state its regions back.
-    pub(crate) fn restore_regions(&mut self, regions: Regions) {
-        for (subject, tombstone) in &regions.tombstones {
+    /// Builds the derived indexes of a decoded state: deadlines and job assignments.
+    pub(crate) fn build_indexes(&mut self) {
+        for (name, room) in &self.rooms.clone() {
             self.deadlines
-                .change(Due::Tombstone(subject.clone()), None, Some(tombstone.until));
+                .change(Due::Room(name.clone()), None, room.close_at);
+            for (identity, participant) in &room.participants {
+                let due = Due::Participant(name.clone(), identity.clone());
+                self.deadlines.change(due, None, participant.activate_by);
+            }
+            for (id, dispatch) in &room.services.dispatches {
+                self.index_dispatch((name, id), None, Some(dispatch));
+            }
         }
-        self.regions = regions;
+        for ((room, identity), revocation) in &self.revocations {
+            let due = Due::Revocation(room.clone(), identity.clone());
+            self.deadlines.change(due, None, Some(revocation.until));
+        }
+        for (subject, tombstone) in &self.regions.tombstones {
+            let due = Due::Tombstone(subject.clone());
+            self.deadlines.change(due, None, Some(tombstone.until));
+        }
     }
 
     fn room(&self, name: &RoomName) -> Result<&Arc<Room>, Rejection> {
@@ -464,34 +456,6 @@ impl State {
     }
 }
 
-impl From<Stored> for State {
-    fn from(stored: Stored) -> Self {
-        let mut deadlines = Deadlines::default();
-        for room in stored.rooms.values() {
-            deadlines.change(Due::Room(room.name.clone()), None, room.close_at);
-            for participant in room.participants.values() {
-                let due = Due::Participant(room.name.clone(), participant.identity.clone());
-                deadlines.change(due, None, participant.activate_by);
-            }
-        }
-        for ((room, identity), revocation) in &stored.revocations {
-            let due = Due::Revocation(room.clone(), identity.clone());
-            deadlines.change(due, None, Some(revocation.until));
-        }
-        Self {
-            revision: stored.revision,
-            nodes: stored.nodes,
-            rooms: stored.rooms,
-            revocations: stored.revocations,
-            requests: stored.requests,
-            regions: Regions::default(),
-            agents: Agents::default(),
-            outbox: Outbox::default(),
-            deadlines,
-        }
-    }
-}
-
 /// The answer that says no more than that it is done.
 const fn done(version: Version) -> Reply {
     Reply {
@@ -504,7 +468,6 @@ const fn done(version: Version) -> Reply {
 fn room_of(command: &Command) -> Result<&RoomName, Rejection> {
     match command {
         Command::CreateRoom(create) | Command::PutRoom { create, .. } => Ok(&create.name),
-        Command::PutRoomWith { create, .. } => Ok(&create.name),
         Command::SetRoomMetadata { room, .. } | Command::DeleteRoom { room } => Ok(room),
         _ => Err(Rejection::RoomNotFound),
     }
@@ -521,7 +484,9 @@ fn participant_of(command: &Command) -> Result<(&RoomName, &Identity), Rejection
         | Command::SetTrackMuted { room, identity, .. }
         | Command::UpdateSubscriptions { room, identity, .. }
         | Command::SetSubscriptionPermission { room, identity, .. }
-        | Command::Extend { room, identity, .. }
+        | Command::UpdateDataTracks { room, identity, .. }
+        | Command::MoveParticipant { room, identity, .. }
+        | Command::ForwardParticipant { room, identity, .. }
         | Command::StoreDataBlob { room, identity, .. } => Ok((room, identity)),
         _ => Err(Rejection::ParticipantNotFound),
     }

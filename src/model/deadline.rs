@@ -44,7 +44,7 @@ impl Deadlines {
     /// The earliest.
     #[must_use]
     pub fn next(&self) -> Option<UnixMillis> {
-        self.0.first_key_value().map(|((at, _), ())| *at)
+        self.0.get_min().map(|((at, _), ())| *at)
     }
 
     /// Those at or before `now`, earliest first.

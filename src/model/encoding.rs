@@ -1,375 +1,243 @@
-//! Versioned bytes of entries and snapshots.
+//! The format of log entries, snapshots, region feeds and forwarded replies.
 //!
-//! A frame is one byte of version, then the value in postcard. `flotilla-raft` puts encoded entries
-//! into the log and encoded snapshots beside it; what an older version wrote is read by the newer
-//! one, so a new layout takes a new version and a conversion here. What is written carries the lowest
-//! version that has everything in it, so that a node of the version before reads along until it is
-//! upgraded; and nothing newer than every node reads is proposed ([`State::log_version`]). `fixtures/` holds bytes of every
-//! version. Damage is found by the storage's checksums; bytes that do not decode are refused here
-//! without harm.
+//! A frame is one version byte and one CBOR value (RFC 8949) with numbered fields. A field or variant
+//! that is newer than [`VERSION_MIN`] has its version as a CBOR tag:
+//!
+//! ```text
+//! #[cbor(n(9), tag(11))]
+//! pub device: Option<String>,
+//! ```
+//! The version of a frame is the highest tag in it. An absent field changes no byte, so older nodes
+//! read the frame. [`encode_proposal`] refuses a frame that some node cannot read.
+//! See `docs/adr/2026-12-28-numbered-fields.md`.
 
-use std::borrow::Cow;
-use std::io::{self, BufWriter, Write};
-use std::sync::Arc;
+pub(crate) mod adapter;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
+use std::io::BufWriter;
+
+use minicbor::encode::write::{Write, Writer};
+use minicbor::{Decode, Decoder, Encode};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::State;
-use crate::agent::Agents;
-use crate::command::Entry;
-use crate::export::{Batch, version_of};
-use crate::extension::Extension;
-use crate::id::{Identity, RoomName};
-use crate::participant::{DataBlobs, Participant, Presence};
-use crate::region::{Regions, Stamps};
-use crate::room::{Room, RoomServices};
-use crate::webhook::Outbox;
+use crate::command::{LoggedCommand, Rejection, Reply};
+use crate::export::Batch;
 
-/// The newest version. Each has what the one before has, and appends: version 2 `Command::NodeLost`,
-/// `Command::RemoveNode` and `NodeState::Lost`, version 3 `Command::Depart`, version 4
-/// `Command::NodeLostTo` and `Command::ReleaseAddresses`, version 5 `Command::NodeLostIn` and
-/// `Command::NodeReturns`, version 6 `Command::PutRoom`, `Command::StoreDataBlob` and, behind the state
-/// in a snapshot, the participants' data blobs. Version 7 appends `Command::Rejoin`, `Command::Region` and,
-/// behind the data blobs, what the state knows of regions. Version 8 appends the commands for agents,
-/// webhooks and extensions of participants, and their state behind that of regions. Version 9 appends
-/// the origin to an entry.
-pub const VERSION: u8 = 9;
+/// The newest version that this program reads.
+pub const VERSION: u8 = 10;
 
-/// The first version whose entries have an origin.
-pub const ORIGINS_SINCE: u8 = 9;
+/// The oldest version that this program reads. Fields and variants of this version have no tag.
+pub const VERSION_MIN: u8 = 10;
 
-/// The first version that knows agents, webhooks and extensions.
-pub const SERVICES_SINCE: u8 = 8;
-
-/// The first version that knows regions.
-pub const REGIONS_SINCE: u8 = 7;
-
-/// The first version; the layouts of all later ones extend it.
-pub(crate) const VERSION_MIN: u8 = 1;
-
-/// Why bytes could not be decoded.
+/// Why a frame could not be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum DecodeError {
-    /// No bytes at all.
+    /// The input is empty.
     #[error("no bytes to decode")]
     Empty,
-    /// Written by a newer program, or not by this one at all.
-    #[error("encoding version {found} is not known, this program reads up to {VERSION}")]
-    UnknownVersion {
-        /// The version found.
+    /// The frame's version is below [`VERSION_MIN`].
+    #[error(
+        "encoding version {found} is no longer supported, this program reads from {VERSION_MIN}: run the program that wrote the data, or start a new cluster"
+    )]
+    ObsoleteVersion {
+        /// Version of the frame.
         found: u8,
     },
-    /// Not a value of the kind asked for.
+    /// The frame's version is above [`VERSION`].
+    #[error("encoding version {found} is not known, this program reads up to {VERSION}")]
+    UnknownVersion {
+        /// Version of the frame.
+        found: u8,
+    },
+    /// The frame holds no value of the expected type.
     #[error("malformed bytes in encoding version {version}: {reason}")]
     Malformed {
         /// Version of the frame.
         version: u8,
-        /// What was wrong.
+        /// The CBOR decoder's error.
         reason: String,
     },
-    /// A value, and more bytes after it.
+    /// Bytes follow the value.
     #[error("{count} bytes after the value")]
     Trailing {
-        /// How many.
+        /// Number of extra bytes.
         count: usize,
     },
 }
 
-/// Bytes of an entry.
+/// A command has a field or variant that some node does not read yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct UpgradePending {
+    /// Version that the command needs.
+    pub version: u8,
+    /// Newest version that all nodes read.
+    pub active: u8,
+}
+
+/// Encodes a command for the log. A stale `state` is safe, because the log version only increases.
+///
+/// # Errors
+/// Some node cannot read the command.
+pub fn encode_proposal(state: &State, entry: &LoggedCommand) -> Result<Vec<u8>, UpgradePending> {
+    let frame = encode_entry(entry);
+    let version = frame[0];
+    if version > VERSION_MIN {
+        let active = state.version_for(&entry.command);
+        if version > active {
+            return Err(UpgradePending { version, active });
+        }
+    }
+    Ok(frame)
+}
+
+/// Encodes a command without the version check of [`encode_proposal`].
 #[must_use]
-pub fn encode_entry(entry: &Entry) -> Vec<u8> {
-    let version = entry.command.since_version();
-    if entry.origin.is_none() && version < ORIGINS_SINCE {
-        return encode(version, entry);
-    }
-    encode(version.max(ORIGINS_SINCE), &(entry, &entry.origin))
+pub fn encode_entry(entry: &LoggedCommand) -> Vec<u8> {
+    encode(entry)
 }
 
-/// The entry that [`encode_entry`] of this or an earlier version was given.
-pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
-    match bytes.first() {
-        Some(ORIGINS_SINCE..) => decode(bytes).map(|(entry, origin)| Entry { origin, ..entry }),
-        _ => decode(bytes),
-    }
+/// Decodes the output of [`encode_entry`].
+pub fn decode_entry(frame: &[u8]) -> Result<LoggedCommand, DecodeError> {
+    decode(frame, VERSION)
 }
 
-/// Bytes of a whole state. Costs about a microsecond per participant.
+/// Encodes a state without its derived indexes.
 #[must_use]
 pub fn encode_snapshot(state: &State) -> Vec<u8> {
-    write_snapshot(state, Vec::new()).expect("every state has an encoding")
+    encode(state)
 }
 
-fn write_snapshot<W: Write>(state: &State, writer: W) -> postcard::Result<W> {
-    let regions = StoredRegions::of(state);
-    let services = StoredServices::of(state);
-    let version =
-        if services != StoredServices::default() || state.requests.has_rejection_of_services() {
-            SERVICES_SINCE
-        } else if regions == StoredRegions::default() {
-            snapshot_version(state)
-        } else {
-            REGIONS_SINCE
-        };
-    let mut writer = postcard::to_io(&(version, state), writer)?;
-    if version >= DATA_BLOBS_SINCE {
-        writer = postcard::to_io(&stored_blobs(state), writer)?;
-    }
-    if version >= REGIONS_SINCE {
-        writer = postcard::to_io(&regions, writer)?;
-    }
-    if version >= SERVICES_SINCE {
-        writer = postcard::to_io(&services, writer)?;
-    }
-    Ok(writer)
-}
-
-/// Bytes of a message of the feed between regions.
-#[must_use]
-pub fn encode_batch(batch: &Batch) -> Vec<u8> {
-    encode(version_of(&batch.records, &batch.withdrawn), batch)
-}
-
-/// The message that [`encode_batch`] was given.
-pub fn decode_batch(bytes: &[u8]) -> Result<Batch, DecodeError> {
-    decode(bytes)
-}
-
-/// Bytes that a value takes in an entry.
-#[must_use]
-pub fn encoded_len(value: &impl Serialize) -> usize {
-    postcard::experimental::serialized_size(value).expect("every value has an encoding")
-}
-
-/// A number that names a value: the first 64 bits of the SHA-256 of its encoding.
-#[must_use]
-pub fn digest(value: &impl Serialize) -> u64 {
-    postcard::to_io(value, Hasher(Sha256::new()))
-        .expect("every value has an encoding")
-        .finish()
-}
-
-/// What version 8 adds to a state.
-#[derive(PartialEq, Default, Serialize, Deserialize)]
-struct StoredServices {
-    agents: Agents,
-    outbox: Outbox,
-    rooms: Vec<(RoomName, RoomServices)>,
-    extensions: Vec<(RoomName, Identity, Extension)>,
-}
-
-impl StoredServices {
-    fn of(state: &State) -> Self {
-        let mut stored = Self {
-            agents: state.agents.clone(),
-            outbox: state.outbox.clone(),
-            ..Self::default()
-        };
-        for (name, room) in &state.rooms {
-            if room.services != RoomServices::default() {
-                stored.rooms.push((name.clone(), room.services.clone()));
-            }
-            let extended = room
-                .participants
-                .values()
-                .filter(|one| one.extension != Extension::default());
-            stored.extensions.extend(
-                extended.map(|one| (name.clone(), one.identity.clone(), one.extension.clone())),
-            );
-        }
-        stored
-    }
-
-    fn restore(self, state: &mut State) {
-        (state.agents, state.outbox) = (self.agents, self.outbox);
-        for (name, services) in self.rooms {
-            let Some(room) = state.rooms.get_mut(&name) else {
-                continue;
-            };
-            Arc::make_mut(room).services = services.clone();
-            for (id, dispatch) in &services.dispatches {
-                state.index_dispatch((&name, id), None, Some(dispatch));
-            }
-        }
-        for (room, identity, extension) in self.extensions {
-            if let Some(participant) = participant_mut(state, &room, &identity) {
-                participant.extension = extension;
-            }
-        }
-    }
-}
-
-/// What version 7 adds to a state.
-#[derive(PartialEq, Default, Serialize, Deserialize)]
-struct StoredRegions {
-    regions: Regions,
-    stamps: Vec<(RoomName, Arc<Stamps>)>,
-    presences: Vec<(RoomName, Identity, Presence)>,
-}
-
-impl StoredRegions {
-    fn of(state: &State) -> Self {
-        let mut stored = Self {
-            regions: state.regions.clone(),
-            ..Self::default()
-        };
-        for (name, room) in &state.rooms {
-            stored
-                .stamps
-                .extend(room.written.clone().map(|stamps| (name.clone(), stamps)));
-            for (identity, participant) in &room.participants {
-                if participant.presence != Presence::default() {
-                    stored.presences.push((
-                        name.clone(),
-                        identity.clone(),
-                        participant.presence.clone(),
-                    ));
-                }
-            }
-        }
-        stored
-    }
-
-    fn restore(self, state: &mut State) {
-        state.restore_regions(self.regions);
-        for (name, stamps) in self.stamps {
-            if let Some(room) = state.rooms.get_mut(&name) {
-                Arc::make_mut(room).written = Some(stamps);
-            }
-        }
-        for (room, identity, presence) in self.presences {
-            if let Some(participant) = participant_mut(state, &room, &identity) {
-                participant.presence = presence;
-            }
-        }
-    }
-}
-
-fn participant_mut<'a>(
-    state: &'a mut State,
-    room: &RoomName,
-    identity: &Identity,
-) -> Option<&'a mut Participant> {
-    let room = Arc::make_mut(state.rooms.get_mut(room)?);
-    room.participants.get_mut(identity).map(Arc::make_mut)
-}
-
-/// First version whose snapshots have data blobs behind the state.
-const DATA_BLOBS_SINCE: u8 = 6;
-
-/// Data blobs with the room and the identity of the participant that keeps them.
-type StoredBlobs<'a> = Vec<(Cow<'a, RoomName>, Cow<'a, Identity>, Cow<'a, DataBlobs>)>;
-
-fn stored_blobs(state: &State) -> StoredBlobs<'_> {
-    let all = keepers(state).map(|(room, keeper)| {
-        (
-            Cow::Borrowed(&room.name),
-            Cow::Borrowed(&keeper.identity),
-            Cow::Borrowed(&keeper.data_blobs),
-        )
-    });
-    all.collect()
-}
-
-/// Participants that keep data blobs.
-fn keepers(state: &State) -> impl Iterator<Item = (&Room, &Participant)> {
-    state.rooms.values().flat_map(|room| {
-        let all = room.participants.values();
-        all.filter(|participant| !participant.data_blobs.is_empty())
-            .map(move |participant| (&**room, &**participant))
-    })
-}
-
-/// The version that first had everything in a state without regions.
-fn snapshot_version(state: &State) -> u8 {
-    if keepers(state).next().is_some() {
-        DATA_BLOBS_SINCE
-    } else if state.nodes.values().any(|node| node.state.is_lost()) {
-        2
-    } else {
-        VERSION_MIN
-    }
-}
-
-/// The state that [`encode_snapshot`] of this or an earlier version was given.
-pub fn decode_snapshot(bytes: &[u8]) -> Result<State, DecodeError> {
-    type Version7<'a> = ((State, StoredBlobs<'a>), StoredRegions);
-    let (((mut state, stored), regions), services): (Version7<'_>, StoredServices) =
-        match bytes.first() {
-            Some(&DATA_BLOBS_SINCE) => (
-                (decode(bytes)?, StoredRegions::default()),
-                StoredServices::default(),
-            ),
-            Some(&REGIONS_SINCE) => (decode(bytes)?, StoredServices::default()),
-            Some(SERVICES_SINCE..) => decode(bytes)?,
-            _ => return decode(bytes),
-        };
-    for (room, identity, blobs) in stored {
-        if let Some(keeper) = participant_mut(&mut state, &room, &identity) {
-            keeper.data_blobs = blobs.into_owned();
-        }
-    }
-    regions.restore(&mut state);
-    services.restore(&mut state);
+/// Decodes the output of [`encode_snapshot`] and builds the derived indexes.
+pub fn decode_snapshot(frame: &[u8]) -> Result<State, DecodeError> {
+    let mut state: State = decode(frame, VERSION)?;
+    state.build_indexes();
     Ok(state)
 }
 
-/// A hash that is equal on two replicas exactly if their states are: the first 64 bits of the
-/// SHA-256 of the encoded snapshot. Costs as much as a snapshot, but no memory.
+/// Encodes a message of the feed between regions.
+#[must_use]
+pub fn encode_batch(batch: &Batch) -> Vec<u8> {
+    encode(batch)
+}
+
+/// Decodes the output of [`encode_batch`].
+pub fn decode_batch(frame: &[u8]) -> Result<Batch, DecodeError> {
+    decode(frame, VERSION)
+}
+
+/// Encodes the result of a command that another region has forwarded.
+#[must_use]
+pub fn encode_reply(result: &Result<Reply, Rejection>) -> Vec<u8> {
+    encode(result)
+}
+
+/// Decodes the output of [`encode_reply`].
+pub fn decode_reply(frame: &[u8]) -> Result<Result<Reply, Rejection>, DecodeError> {
+    decode(frame, VERSION)
+}
+
+/// Returns the size of a value's encoding in bytes, without allocating.
+#[must_use]
+pub fn encoded_len(value: &impl Encode<()>) -> usize {
+    write(value, ByteCounter(0)).0
+}
+
+/// Returns the first 64 bits of the SHA-256 of a value's encoding.
+#[must_use]
+pub fn digest(value: &impl Encode<()>) -> u64 {
+    let mut hasher = Sha256::new();
+    // The encoder writes a few bytes at a time, and SHA-256 is faster on whole blocks. Dropping the buffer flushes it.
+    drop(write(
+        value,
+        Writer::new(BufWriter::with_capacity(1024, &mut hasher)),
+    ));
+    u64::from_be_bytes(
+        *hasher
+            .finalize()
+            .first_chunk()
+            .expect("SHA-256 has 32 bytes"),
+    )
+}
+
+/// Returns the hash by which replicas compare their states. Takes as long as a snapshot, in constant memory.
 #[must_use]
 pub fn state_hash(state: &State) -> u64 {
-    // Postcard writes a few bytes at a time; the hash likes whole blocks.
-    let writer = BufWriter::with_capacity(8 * 1024, Hasher(Sha256::new()));
-    let writer = write_snapshot(state, writer).expect("every state has an encoding");
+    digest(state)
+}
+
+fn encode(value: &impl Encode<()>) -> Vec<u8> {
+    // Most commands fit without a reallocation.
+    let mut frame = Vec::with_capacity(128);
+    frame.push(VERSION_MIN);
+    frame = write(value, frame);
+    frame[0] = required_version(&frame[1..]);
+    frame
+}
+
+fn write<W: Write<Error: std::fmt::Debug>>(value: &impl Encode<()>, mut writer: W) -> W {
+    minicbor::encode(value, &mut writer).expect("writing to memory cannot fail");
     writer
-        .into_inner()
-        .unwrap_or_else(|_| unreachable!("hashing does not fail"))
-        .finish()
 }
 
-struct Hasher(Sha256);
+/// Returns the highest tag in this program's own output, or [`VERSION_MIN`]. Reads only item heads (RFC 8949 §3).
+fn required_version(mut cbor: &[u8]) -> u8 {
+    const BYTES: u8 = 2;
+    const TEXT: u8 = 3;
+    const TAG: u8 = 6;
+    let mut version = VERSION_MIN;
+    while let [head, rest @ ..] = cbor {
+        let argument;
+        (argument, cbor) = match head & 0x1f {
+            info @ 24..=27 => {
+                let (bytes, rest) = rest.split_at(1 << (info - 24));
+                (
+                    bytes
+                        .iter()
+                        .fold(0, |sum, byte| (sum << 8) | u64::from(*byte)),
+                    rest,
+                )
+            }
+            info => (u64::from(info), rest),
+        };
+        match head >> 5 {
+            BYTES | TEXT => cbor = &cbor[argument as usize..],
+            TAG => version = version.max(u8::try_from(argument).unwrap_or(u8::MAX)),
+            _ => {}
+        }
+    }
+    version
+}
 
-impl Hasher {
-    fn finish(self) -> u64 {
-        u64::from_be_bytes(
-            *self
-                .0
-                .finalize()
-                .first_chunk()
-                .expect("SHA-256 has 32 bytes"),
-        )
+/// Time and memory are linear in the frame's size: no stored type is recursive, and no declared length is preallocated.
+fn decode<'a, T: Decode<'a, ()>>(frame: &'a [u8], version_max: u8) -> Result<T, DecodeError> {
+    let (&version, cbor) = frame.split_first().ok_or(DecodeError::Empty)?;
+    if version < VERSION_MIN {
+        return Err(DecodeError::ObsoleteVersion { found: version });
+    }
+    if version > version_max {
+        return Err(DecodeError::UnknownVersion { found: version });
+    }
+    let mut decoder = Decoder::new(cbor);
+    let value = decoder.decode().map_err(|error| DecodeError::Malformed {
+        version,
+        reason: error.to_string(),
+    })?;
+    match cbor.len() - decoder.position() {
+        0 => Ok(value),
+        count => Err(DecodeError::Trailing { count }),
     }
 }
 
-impl Write for Hasher {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.update(bytes);
-        Ok(bytes.len())
-    }
+struct ByteCounter(usize);
 
-    fn flush(&mut self) -> io::Result<()> {
+impl Write for ByteCounter {
+    type Error = Infallible;
+
+    fn write_all(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
+        self.0 += bytes.len();
         Ok(())
-    }
-}
-
-fn encode<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
-    postcard::to_extend(value, vec![version]).expect("every value has an encoding")
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let (version, bytes) = bytes.split_first().ok_or(DecodeError::Empty)?;
-    if !(VERSION_MIN..=VERSION).contains(version) {
-        return Err(DecodeError::UnknownVersion { found: *version });
-    }
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(DecodeError::Trailing { count: rest.len() }),
-        Err(error) => Err(DecodeError::Malformed {
-            version: *version,
-            reason: error.to_string(),
-        }),
     }
 }
 

@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use crate::id::{Epoch, Identity, NodeId, RoomName, TrackSid, Version};
 use crate::participant::{LeaveReason, Participant};
 use crate::room::Room;
 use crate::track::Track;
 
 /// One change, in log order.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A node's record was written or its state changed.
     NodeChanged(NodeId),
@@ -36,7 +34,7 @@ impl Event {
 }
 
 /// What happened in a room.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RoomEvent {
     /// Created.
     Created(Arc<Room>),

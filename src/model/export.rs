@@ -7,98 +7,96 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::State;
 use crate::agent::{Dispatch, Worker};
 use crate::cluster::Node;
-use crate::encoding::{REGIONS_SINCE, SERVICES_SINCE};
-use crate::extension::{Extension, FORWARDED_HOME};
+use crate::encoding::adapter;
 use crate::id::{
     DispatchId, Identity, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis, WorkerId,
 };
-use crate::map::Map;
-use crate::participant::{DataBlobs, LeaveReason, Participant, Presence};
+use crate::map::{Map, changes};
+use crate::participant::{FORWARDED_HOME, Participant};
 use crate::permission::Revocation;
-use crate::region::{Founding, RegionRecord, Report, Stamps, Subject, Tombstone};
+use crate::region::{Bootstrap, RegionRecord, Report, Stamps, Subject, Tombstone};
 use crate::room::{Room, RoomOptions};
 use crate::webhook::Webhook;
 
 /// Names a record. A record depends only on records with lower keys.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub enum Key {
     /// A region.
-    Region(Region),
+    #[n(0)]
+    Region(#[n(0)] Region),
     /// The exporting region's report.
+    #[n(1)]
     Report,
     /// A node.
-    Node(NodeId),
+    #[n(2)]
+    Node(#[n(0)] NodeId),
     /// A tombstone.
-    Tombstone(Subject),
+    #[n(3)]
+    Tombstone(#[n(0)] Subject),
     /// A revocation.
-    Revocation(RoomName, Identity),
+    #[n(4)]
+    Revocation(#[n(0)] RoomName, #[n(1)] Identity),
     /// A room.
-    Room(RoomName),
+    #[n(5)]
+    Room(#[n(0)] RoomName),
     /// A participant.
-    Participant(RoomName, Identity),
-    /// A worker. Since encoding version 8, as all that follow.
-    Worker(WorkerId),
+    #[n(6)]
+    Participant(#[n(0)] RoomName, #[n(1)] Identity),
+    /// A worker.
+    #[n(7)]
+    Worker(#[n(0)] WorkerId),
     /// A dispatch.
-    Dispatch(RoomName, DispatchId),
+    #[n(8)]
+    Dispatch(#[n(0)] RoomName, #[n(1)] DispatchId),
     /// A room's own webhooks.
-    Webhooks(RoomName),
+    #[n(9)]
+    Webhooks(#[n(0)] RoomName),
 }
 
 /// One value of an export.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Record {
     /// Any region.
-    Region(Region, RegionRecord),
+    #[n(0)]
+    Region(#[n(0)] Region, #[n(1)] RegionRecord),
     /// The exporting region's report.
-    Report(Arc<Report>),
+    #[n(1)]
+    Report(#[cbor(n(0), with = "adapter")] Arc<Report>),
     /// One of its nodes.
-    Node(Arc<Node>),
+    #[n(2)]
+    Node(#[cbor(n(0), with = "adapter")] Arc<Node>),
     /// A room or session that has ended.
-    Tombstone(Subject, Tombstone),
+    #[n(3)]
+    Tombstone(#[n(0)] Subject, #[n(1)] Tombstone),
     /// Revoked tokens.
-    Revocation(RoomName, Identity, Revocation),
+    #[n(4)]
+    Revocation(#[n(0)] RoomName, #[n(1)] Identity, #[n(2)] Revocation),
     /// A room without its participants.
-    Room(Box<RoomHeader>),
-    /// One of its participants, and the fields that the participant's own encoding leaves out.
-    Participant(RoomName, Arc<Participant>, Presence, DataBlobs),
-    /// The same with an extension. Since encoding version 8, as all that follow.
-    ExtendedParticipant(
-        RoomName,
-        Arc<Participant>,
-        Presence,
-        DataBlobs,
-        Box<Extension>,
+    #[n(5)]
+    Room(#[n(0)] Box<RoomHeader>),
+    /// A participant that the exporting region serves.
+    #[n(6)]
+    Participant(
+        #[n(0)] RoomName,
+        #[cbor(n(1), with = "adapter")] Arc<Participant>,
     ),
     /// A worker at one of its nodes.
-    Worker(WorkerId, Arc<Worker>),
+    #[n(7)]
+    Worker(
+        #[n(0)] WorkerId,
+        #[cbor(n(1), with = "adapter")] Arc<Worker>,
+    ),
     /// A dispatch that it schedules.
-    Dispatch(RoomName, DispatchId, Dispatch),
+    #[n(8)]
+    Dispatch(#[n(0)] RoomName, #[n(1)] DispatchId, #[n(2)] Dispatch),
     /// A room's own webhooks.
-    Webhooks(RoomName, BTreeSet<Webhook>),
-}
-
-/// The encoding version that first knew all of these.
-pub(crate) fn version_of(records: &[Record], withdrawn: &[Key]) -> u8 {
-    let is_new = |record: &Record| match record {
-        Record::ExtendedParticipant(..)
-        | Record::Worker(..)
-        | Record::Dispatch(..)
-        | Record::Webhooks(..) => true,
-        Record::Tombstone(_, tombstone) => tombstone.reason == LeaveReason::Migration,
-        _ => false,
-    };
-    let is_new_key =
-        |key: &Key| matches!(key, Key::Worker(_) | Key::Dispatch(..) | Key::Webhooks(_));
-    if records.iter().any(is_new) || withdrawn.iter().any(is_new_key) {
-        SERVICES_SINCE
-    } else {
-        REGIONS_SINCE
-    }
+    #[n(9)]
+    Webhooks(#[n(0)] RoomName, #[n(1)] BTreeSet<Webhook>),
 }
 
 impl Record {
@@ -115,8 +113,7 @@ impl Record {
             Self::Worker(id, _) => Key::Worker(id.clone()),
             Self::Dispatch(room, id, _) => Key::Dispatch(room.clone(), id.clone()),
             Self::Webhooks(room, _) => Key::Webhooks(room.clone()),
-            Self::Participant(room, participant, ..)
-            | Self::ExtendedParticipant(room, participant, ..) => {
+            Self::Participant(room, participant) => {
                 Key::Participant(room.clone(), participant.identity.clone())
             }
         }
@@ -124,40 +121,54 @@ impl Record {
 }
 
 /// A room without its participants.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomHeader {
     /// Its name.
+    #[n(0)]
     pub name: RoomName,
     /// Its sid.
+    #[n(1)]
     pub sid: RoomSid,
     /// When it was created.
+    #[n(2)]
     pub created_at: UnixMillis,
     /// Its options.
+    #[n(3)]
     pub options: RoomOptions,
     /// Its metadata.
+    #[n(4)]
     pub metadata: String,
     /// When those two were written.
+    #[n(5)]
     pub stamps: Stamps,
     /// When it closes, if it is empty.
+    #[n(6)]
     pub close_at: Option<UnixMillis>,
     /// The exporting region serves a client in it.
+    #[n(7)]
     pub is_occupied: bool,
 }
 
 /// One message of a feed.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Batch {
     /// The exporting Raft group.
-    pub founding: Founding,
+    #[n(0)]
+    pub bootstrap: Bootstrap,
     /// Revision that the differences start from; 0: the export begins anew.
+    #[n(1)]
     pub after: Revision,
     /// Revision that they lead to.
+    #[n(2)]
     pub revision: Revision,
     /// See [`crate::region::Regions::changed`].
+    #[n(3)]
     pub changed: Revision,
     /// New and changed records.
+    #[n(4)]
     pub records: Vec<Record>,
     /// Records that are gone.
+    #[n(5)]
     pub withdrawn: Vec<Key>,
 }
 
@@ -166,9 +177,9 @@ impl State {
     /// `None` while this is the only region. The cost follows the size of the change.
     #[must_use]
     pub fn export_since(&self, before: &Self) -> Option<Batch> {
-        let (own, founding) = self.regions.own.as_ref()?;
+        let (own, bootstrap) = self.regions.own.as_ref()?;
         let mut batch = Batch {
-            founding: founding.clone(),
+            bootstrap: bootstrap.clone(),
             after: before.revision,
             revision: self.revision,
             changed: self.regions.changed,
@@ -199,7 +210,7 @@ impl State {
                 ))
             },
         );
-        for (name, old, new) in before.rooms.changes(&self.rooms, Arc::ptr_eq) {
+        for (name, old, new) in changes(&before.rooms, &self.rooms) {
             batch.add(
                 old.map(|room| before.header(room)),
                 new.map(|room| self.header(room)),
@@ -221,10 +232,7 @@ impl State {
 
     /// Whether this region serves a client in a room.
     pub(crate) fn is_occupied(&self, room: &Room) -> bool {
-        let people = room
-            .participants
-            .values()
-            .filter(|one| one.extension.job.is_none());
+        let people = room.participants.values().filter(|one| one.job.is_none());
         room.homes
             .keys()
             .any(|home| self.nodes.contains_key(home) || *home == FORWARDED_HOME)
@@ -254,20 +262,8 @@ impl Batch {
                 .unwrap_or_default()
         });
         self.add_changes(&old, &new, |_, one| {
-            (one.presence.imported_from.is_none() && !one.is_forwarded()).then(|| {
-                let (name, presence, blobs) =
-                    (name.clone(), one.presence.clone(), one.data_blobs.clone());
-                if one.extension == Extension::default() {
-                    return Record::Participant(name, Arc::clone(one), presence, blobs);
-                }
-                Record::ExtendedParticipant(
-                    name,
-                    Arc::clone(one),
-                    presence,
-                    blobs,
-                    Box::new(one.extension.clone()),
-                )
-            })
+            (one.presence.imported_from.is_none() && !one.is_forwarded())
+                .then(|| Record::Participant(name.clone(), Arc::clone(one)))
         });
         let [old, new] =
             rooms.map(|room| room.map(|room| room.services.clone()).unwrap_or_default());
@@ -288,7 +284,7 @@ impl Batch {
         new: &Map<K, V>,
         record: impl Fn(&K, &V) -> Option<Record>,
     ) {
-        for (key, old, new) in old.changes(new, V::eq) {
+        for (key, old, new) in changes(old, new) {
             let [old, new] = [old, new].map(|value| record(key, value?));
             self.add(old, new);
         }

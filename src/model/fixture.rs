@@ -15,7 +15,7 @@ pub mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::{Node, NodeState};
+use crate::cluster::{Formats, Node, NodeState};
 use crate::command::{Command, CreateRoom, Join};
 use crate::id::{BootId, NodeId, Region, UnixMillis};
 use crate::participant::{Client, LeaveReason};
@@ -38,6 +38,12 @@ pub fn node(id: u64) -> Node {
         capacity: 0,
         state: NodeState::Serving,
         version: "0.1.0".to_owned(),
+        formats: Formats {
+            log: crate::encoding::VERSION,
+            mesh: 7,
+        },
+        returns: 0,
+        floating_ips: Vec::new(),
     }
 }
 
@@ -87,6 +93,7 @@ pub fn join_of(room: &str, identity: &str, home: u64) -> Join {
         auto_subscribe: true,
         client: Client::default(),
         home: NodeId(home),
+        setup: None,
     }
 }
 
@@ -105,6 +112,7 @@ pub fn leave(room: &str, identity: &str) -> Command {
         sid: None,
         reason: LeaveReason::ClientInitiated,
         revoke_before: None,
+        epoch: None,
     }
 }
 

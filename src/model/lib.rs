@@ -1,7 +1,7 @@
 //! What the nodes agree on: rooms, participants, tracks, subscriptions, routes and nodes, and the
 //! commands that change them.
 //!
-//! `flotilla-raft` feeds committed [`command::Entry`] values to [`State::apply`] on every node, in
+//! `flotilla-raft` feeds committed [`command::LoggedCommand`] values to [`State::apply`] on every node, in
 //! log order; what comes out is the same everywhere. Sessions, the reconciler and the admin API
 //! read [`State`] snapshots and the ordered [`event::Event`]s. Nothing here knows a clock, a socket
 //! or a random number: those arrive as fields of commands.
@@ -10,11 +10,11 @@ pub mod agent;
 pub mod apply;
 pub mod cluster;
 pub mod command;
+pub mod data_track;
 pub mod deadline;
 pub mod encoding;
 pub mod event;
 pub mod export;
-pub mod extension;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod id;

@@ -18,6 +18,8 @@ pub const ROOMS_MAX: usize = 1_000_000;
 pub const PARTICIPANTS_MAX: usize = 100_000;
 /// Nodes in one region.
 pub const NODES_MAX: usize = 16_384;
+/// Floating IPs that one node holds.
+pub const FLOATING_IPS_MAX: usize = 4;
 /// Shards of a node.
 pub const SHARDS_MAX: usize = 1_024;
 /// Bytes of a name, identity, sid or address.

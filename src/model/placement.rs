@@ -139,7 +139,7 @@ impl State {
         publisher: &'a Participant,
         track: &'a TrackSid,
     ) -> impl Iterator<Item = (&'a RoomName, NodeId)> {
-        publisher.extension.forwards.keys().flat_map(move |name| {
+        publisher.forwards.keys().flat_map(move |name| {
             let routes = self.rooms.get(name).and_then(|room| room.routes.get(track));
             routes
                 .into_iter()
@@ -169,25 +169,25 @@ impl State {
 
     /// Nodes besides its home that keep a participant's checkpoints: its successor and, in a region of five
     /// serving nodes and more, the standby after that one. Whichever two of five nodes are lost or cut off, one of
-    /// the others can go on with a client's keys. With several regions there is [`Self::remote_keeper`] too.
-    pub fn keepers(&self, participant: &Participant) -> impl Iterator<Item = NodeId> {
+    /// the others can go on with a client's keys. With several regions there is [`Self::remote_standby`] too.
+    pub fn standbys(&self, participant: &Participant) -> impl Iterator<Item = NodeId> {
         let first = self.successor(participant);
         let home = self.nodes.get(&participant.home);
         let second = home
-            .filter(|home| self.serving_beside(home).count() >= TWO_KEEPERS_SINCE)
+            .filter(|home| self.serving_beside(home).count() >= SECOND_STANDBY_PEERS_MIN)
             .and_then(|home| {
                 self.serving_beside(home)
                     .filter(|node| Some(*node) != first)
                     .max_by_key(|node| (weight(&participant.sid, *node), *node))
             });
-        let remote = self.remote_keeper(&participant.sid, participant.home);
+        let remote = self.remote_standby(&participant.sid, participant.home);
         first.into_iter().chain(second).chain(remote)
     }
 
-    /// The keeper that outlives the region of a participant's home: by rendezvous hashing among the nodes of
+    /// The standby that outlives the region of a participant's home: by rendezvous hashing among the nodes of
     /// the other serving regions. Without its checkpoints, messages in the client's SCTP stack would be lost.
     #[must_use]
-    pub fn remote_keeper(&self, sid: &ParticipantSid, home: NodeId) -> Option<NodeId> {
+    pub fn remote_standby(&self, sid: &ParticipantSid, home: NodeId) -> Option<NodeId> {
         let own = &self.node(home)?.region;
         let regions = self.regions.serving().filter(|region| *region != own);
         let nodes = regions.flat_map(|region| self.nodes_in(region));
@@ -197,28 +197,25 @@ impl State {
         serving.max_by_key(|node| (weight(sid, *node), *node))
     }
 
-    /// Where a participant goes if its home is lost: to [`Self::taker`] if the home's address moves and
-    /// every node knows how, to [`Self::standby`] otherwise.
+    /// Returns the new home of a participant whose home is lost: [`Self::floating_ip_successor`], or else [`Self::standby`].
     #[must_use]
     pub fn successor(&self, participant: &Participant) -> Option<NodeId> {
-        self.taker(participant.home)
+        self.floating_ip_successor(participant.home)
             .or_else(|| self.standby(participant))
     }
 
-    /// The node that takes the place of one whose address moves, with everybody it serves: by rendezvous
-    /// hashing as with [`Self::standby`], over the node's id, among those that have such an address
-    /// themselves. `None` if its address does not move, if not every node reads version 4, or if there
-    /// is no such node.
+    /// Returns the node that takes over the floating IPs and all participants of `lost`. Rendezvous hashing
+    /// chooses among the serving nodes with a floating IP. `None` if there is none, or `lost` has no floating IP.
     #[must_use]
-    pub fn taker(&self, lost: NodeId) -> Option<NodeId> {
+    pub fn floating_ip_successor(&self, lost: NodeId) -> Option<NodeId> {
         let node = self.nodes.get(&lost)?;
-        if node.moving_addresses().is_empty() || !self.all_read(4) {
+        if node.floating_ips.is_empty() {
             return None;
         }
         self.serving_beside(node)
             .filter(|other| {
                 let other = self.nodes.get(other);
-                other.is_some_and(|other| !other.moving_addresses().is_empty())
+                other.is_some_and(|other| !other.floating_ips.is_empty())
             })
             .max_by_key(|other| (mix(mix(lost.0) ^ other.0), *other))
     }
@@ -243,7 +240,7 @@ impl State {
 }
 
 /// So many nodes beside the home have checkpoints kept twice: a majority can be without two of them.
-const TWO_KEEPERS_SINCE: usize = 4;
+const SECOND_STANDBY_PEERS_MIN: usize = 4;
 
 /// What a node weighs for a participant; the heaviest is chosen.
 fn weight(sid: &ParticipantSid, node: NodeId) -> u64 {

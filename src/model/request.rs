@@ -5,7 +5,7 @@
 //! participant or a track is taken from the state when the same command comes again, so the second
 //! answer shows the object at least as new as the first did.
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::command::{Outcome, Rejection, Reply};
 use crate::id::{RequestId, Revision, UnixMillis, Version};
@@ -17,37 +17,49 @@ use crate::map::Map;
 const FORGET_MAX: usize = 16;
 
 /// What is remembered of an answer.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Answer {
     /// It was refused.
-    Refused(Rejection),
+    #[n(0)]
+    Refused(#[n(0)] Rejection),
     /// It was done.
+    #[n(1)]
     Done {
         /// Room's version after it.
+        #[n(0)]
         version: Version,
         /// What the answer carried.
+        #[n(1)]
         carried: Carried,
     },
 }
 
 /// What an answer carried beside the version.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Carried {
     /// Nothing.
+    #[n(0)]
     Nothing,
     /// A room.
+    #[n(1)]
     Room,
     /// A room and the participant that joined it.
+    #[n(2)]
     Joined,
     /// A participant.
+    #[n(3)]
     Participant,
     /// A track.
+    #[n(4)]
     Track,
     /// Counts.
+    #[n(5)]
     Expired {
         /// Rooms closed.
+        #[n(0)]
         rooms: u32,
         /// Participants that left.
+        #[n(1)]
         participants: u32,
     },
 }
@@ -81,11 +93,15 @@ impl Answer {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 struct Record {
+    #[n(0)]
     revision: Revision,
+    #[n(1)]
     id: RequestId,
+    #[n(2)]
     at: UnixMillis,
+    #[n(3)]
     answer: Answer,
 }
 
@@ -113,7 +129,7 @@ impl Requests {
             answer,
         });
         for _ in 0..FORGET_MAX {
-            let Some((_, oldest)) = self.records.first_key_value() else {
+            let Some((_, oldest)) = self.records.get_min() else {
                 return;
             };
             let too_old = oldest.at.0.saturating_add(REQUEST_AGE_MAX_MS) < at.0;
@@ -128,24 +144,14 @@ impl Requests {
 
     /// Number of requests remembered.
     #[must_use]
-    pub const fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.records.len()
     }
 
     /// Whether none is remembered.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.records.is_empty()
-    }
-
-    /// Whether an answer needs encoding version 8.
-    pub(crate) fn has_rejection_of_services(&self) -> bool {
-        self.records.values().any(|record| {
-            matches!(
-                record.answer,
-                Answer::Refused(Rejection::DispatchNotFound | Rejection::ParticipantExists)
-            )
-        })
     }
 
     fn insert(&mut self, record: Record) {
@@ -154,17 +160,24 @@ impl Requests {
     }
 }
 
-impl Serialize for Requests {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.records.values())
+impl<C> Encode<C> for Requests {
+    fn encode<W: encode::Write>(
+        &self,
+        encoder: &mut Encoder<W>,
+        _: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
+        encoder.array(self.len() as u64)?;
+        self.records
+            .values()
+            .try_for_each(|record| encoder.encode(record)?.ok())
     }
 }
 
-impl<'de> Deserialize<'de> for Requests {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+impl<C> Decode<'_, C> for Requests {
+    fn decode(decoder: &mut Decoder<'_>, _: &mut C) -> Result<Self, decode::Error> {
         let mut requests = Self::default();
-        for record in Vec::<Record>::deserialize(deserializer)? {
-            requests.insert(record);
+        for record in decoder.array_iter()? {
+            requests.insert(record?);
         }
         Ok(requests)
     }
@@ -187,7 +200,7 @@ mod tests {
             remember(&mut requests, number, 1000);
         }
         assert_eq!(requests.len(), REQUESTS_MAX);
-        let (first, _) = requests.records.first_key_value().expect("is not empty");
+        let (first, _) = requests.records.get_min().expect("is not empty");
         assert_eq!(*first, Revision(101));
 
         let later = 1001 + REQUEST_AGE_MAX_MS;
@@ -204,8 +217,8 @@ mod tests {
         for number in 1..100 {
             remember(&mut requests, number, 1000);
         }
-        let bytes = postcard::to_stdvec(&requests).expect("encodes");
-        let decoded: Requests = postcard::from_bytes(&bytes).expect("decodes");
+        let bytes = minicbor::to_vec(&requests).expect("encodes");
+        let decoded: Requests = minicbor::decode(&bytes).expect("decodes");
         assert_eq!(decoded, requests);
     }
 }

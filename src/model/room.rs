@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::agent::{AgentRequest, Dispatch, Job};
+use crate::encoding::adapter;
 use crate::id::{
     DispatchId, Epoch, Identity, NodeId, RoomName, RoomSid, TrackSid, UnixMillis, Version,
 };
@@ -16,118 +17,154 @@ use crate::track::Track;
 use crate::webhook::Webhook;
 
 /// Options of a room (`CreateRoomRequest`, `RoomConfiguration`).
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct RoomOptions {
     /// Milliseconds that a room nobody ever joined is kept.
+    #[n(0)]
     pub empty_timeout_ms: u64,
     /// Milliseconds that a room is kept after the last participant left.
+    #[n(1)]
     pub departure_timeout_ms: u64,
     /// Most participants, agents and recorders not counted; 0: no limit.
+    #[n(2)]
     pub max_participants: u32,
     /// Application's tags.
+    #[n(3)]
     pub tags: BTreeMap<String, String>,
     /// Least playout delay, milliseconds.
+    #[n(4)]
     pub min_playout_delay_ms: u32,
     /// Greatest playout delay, milliseconds; 0: not set.
+    #[n(5)]
     pub max_playout_delay_ms: u32,
     /// Audio and video of a participant share a stream.
+    #[n(6)]
     pub sync_streams: bool,
 }
 
 /// One track on its way from one node to another. Intent: the nodes on both ends act on it.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub struct Route {
     /// Sends.
+    #[n(0)]
     pub from: NodeId,
     /// Receives.
+    #[n(1)]
     pub to: NodeId,
     /// Epoch of the track's publisher.
+    #[n(2)]
     pub epoch: Epoch,
 }
 
 /// A room, as replicated.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Room {
     /// Its name.
+    #[n(0)]
     pub name: RoomName,
     /// This incarnation.
+    #[n(1)]
     pub sid: RoomSid,
     /// Its options.
+    #[n(2)]
     pub options: RoomOptions,
     /// Application's metadata.
+    #[n(3)]
     pub metadata: String,
     /// When it was created.
+    #[n(4)]
     pub created_at: UnixMillis,
     /// When it is to be closed for want of people; `None` while it has a participant that is no job's agent.
+    #[n(5)]
     pub close_at: Option<UnixMillis>,
     /// Changes applied to it so far.
+    #[n(6)]
     pub version: Version,
     /// Who is in it.
+    #[cbor(n(7), with = "adapter")]
     pub participants: Map<Identity, Arc<Participant>>,
     /// How many of them each node serves; nodes that serve none are absent.
+    #[n(8)]
     pub homes: BTreeMap<NodeId, u32>,
     /// Who publishes each track.
+    #[cbor(n(9), with = "adapter")]
     pub publishers: Map<TrackSid, Identity>,
     /// Which node relays which track to which; a function of homes and subscriptions, kept up by
     /// [`crate::placement`] as part of every change. Between regions the packets pass a gateway:
     /// see [`crate::State::relays`].
+    #[cbor(n(10), with = "adapter")]
     pub routes: Map<TrackSid, BTreeSet<Route>>,
     /// Highest epoch given out in the room. Starts at the revision that created the room, so that
     /// it is above every epoch of an earlier incarnation.
+    #[n(11)]
     pub epoch_max: Epoch,
-    /// See [`Room::stamps`]. Snapshots have it behind the state ([`crate::encoding`]).
-    #[serde(skip)]
+    /// See [`Room::stamps`].
+    #[cbor(n(12), with = "adapter")]
     pub(crate) written: Option<Arc<Stamps>>,
-    /// Snapshots have it behind the state too.
-    #[serde(skip)]
+    /// The room's agent dispatches and webhooks.
+    #[n(13)]
     pub services: RoomServices,
 }
 
-/// A room's agents and its own webhooks. Since encoding version 8.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+/// A room's agents and its own webhooks.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct RoomServices {
     /// Its dispatches.
+    #[cbor(n(0), with = "adapter")]
     pub dispatches: Map<DispatchId, Dispatch>,
     /// They get its events, besides the webhooks of the nodes.
+    #[n(1)]
     pub webhooks: BTreeSet<Webhook>,
 }
 
 /// What a token or a request adds to a room's [`RoomServices`].
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct RoomSetup {
     /// Agents to dispatch.
+    #[cbor(n(0), with = "adapter")]
     pub agents: Vec<Arc<AgentRequest>>,
     /// The client has asked for them before, so only a new room gets them.
+    #[n(1)]
     pub is_repeated: bool,
     /// Webhooks to add.
+    #[n(2)]
     pub webhooks: BTreeSet<Webhook>,
 }
 
 /// What clients and backends see of a room.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomSummary {
     /// Its name.
+    #[n(0)]
     pub name: RoomName,
     /// Its sid.
+    #[n(1)]
     pub sid: RoomSid,
     /// The rest, which some events leave out.
+    #[n(2)]
     pub details: Option<RoomDetails>,
 }
 
 /// See [`RoomSummary`].
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct RoomDetails {
     /// Its options, without tags.
+    #[n(0)]
     pub options: RoomOptions,
     /// Its metadata.
+    #[n(1)]
     pub metadata: String,
     /// When it was created.
+    #[n(2)]
     pub created_at: UnixMillis,
     /// Its version.
+    #[n(3)]
     pub version: Version,
     /// Participants that count toward its limit.
+    #[n(4)]
     pub participants: u32,
     /// Participants with tracks.
+    #[n(5)]
     pub publishers: u32,
 }
 
@@ -238,7 +275,7 @@ impl Room {
     pub fn has_agent_of(&self, job: &Job) -> bool {
         self.participants
             .get(&job.identity)
-            .is_some_and(|one| one.extension.job == Some(job.id()))
+            .is_some_and(|one| one.job == Some(job.id()))
     }
 
     /// The participant that a job is for, while it is in the room.

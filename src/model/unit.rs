@@ -7,21 +7,7 @@ use minicbor::{Decode, Encode};
 pub struct Bitrate(pub u64);
 
 /// Pixels.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    serde::Serialize,
-    serde::Deserialize,
-    Encode,
-    Decode,
-    Debug,
-    Default,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug, Default)]
 pub struct Size {
     /// Width in pixels.
     #[n(0)]

@@ -1,14 +1,15 @@
 //! The outbox: webhook events that their receivers have not confirmed yet.
 //!
 //! [`crate::apply`] queues an event in the entry that causes it, so no failure can come between the two.
-//! The region's leader posts them and proposes [`WebhookCommand::Confirm`]. Since encoding version 8.
+//! The region's leader posts them and proposes [`WebhookCommand::Confirm`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use minicbor::{Decode, Encode};
 
 use crate::agent::{AgentRequest, Job, JobPhase};
+use crate::encoding::adapter;
 use crate::id::{DispatchId, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
 use crate::limit::{OUTBOX_BYTES_MAX, RECEIVERS_MAX};
 use crate::map::Map;
@@ -20,24 +21,30 @@ use crate::track::Track;
 const ROOM_BYTES_MAX: usize = OUTBOX_BYTES_MAX / 4;
 
 /// Where events go.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct Receiver {
     /// An `http` or `https` URL.
+    #[n(0)]
     pub url: String,
     /// The API key that signs them; empty: the node's choice.
+    #[n(1)]
     pub api_key: String,
 }
 
 /// A receiver, and the events that it wants.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct Webhook {
     /// The receiver.
+    #[n(0)]
     pub receiver: Receiver,
     /// If not empty: only these.
+    #[n(1)]
     pub include: BTreeSet<String>,
     /// Otherwise: all but these.
+    #[n(2)]
     pub exclude: BTreeSet<String>,
     /// Events of tracks have the whole room, not only its name and sid.
+    #[n(3)]
     pub has_full_room: bool,
 }
 
@@ -48,37 +55,63 @@ impl Webhook {
 }
 
 /// A job at a change of its status.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct JobNotice {
     /// Its dispatch.
+    #[n(0)]
     pub dispatch: DispatchId,
     /// That dispatch's request.
+    #[cbor(n(1), with = "adapter")]
     pub request: Arc<AgentRequest>,
     /// The job.
+    #[n(2)]
     pub job: Job,
 }
 
 /// What an event tells.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum Notice {
     /// The room was created.
+    #[n(0)]
     RoomStarted,
     /// The room was deleted through the API.
+    #[n(1)]
     RoomDeleted,
     /// The room was empty for too long.
+    #[n(2)]
     RoomExpired,
     /// A participant's media is connected.
-    Joined(Arc<Participant>),
+    #[n(3)]
+    Joined(#[cbor(n(0), with = "adapter")] Arc<Participant>),
     /// It has left after that.
-    Left(Arc<Participant>, LeaveReason),
+    #[n(4)]
+    Left(
+        #[cbor(n(0), with = "adapter")] Arc<Participant>,
+        #[n(1)] LeaveReason,
+    ),
     /// It has left before that.
-    Aborted(Arc<Participant>, LeaveReason),
+    #[n(5)]
+    Aborted(
+        #[cbor(n(0), with = "adapter")] Arc<Participant>,
+        #[n(1)] LeaveReason,
+    ),
     /// A participant has a new track.
-    Published(Identity, ParticipantSid, Arc<Track>),
+    #[n(6)]
+    Published(
+        #[n(0)] Identity,
+        #[n(1)] ParticipantSid,
+        #[cbor(n(2), with = "adapter")] Arc<Track>,
+    ),
     /// That track has ended.
-    Unpublished(Identity, ParticipantSid, Arc<Track>),
+    #[n(7)]
+    Unpublished(
+        #[n(0)] Identity,
+        #[n(1)] ParticipantSid,
+        #[cbor(n(2), with = "adapter")] Arc<Track>,
+    ),
     /// A job waits, has started or has ended.
-    Job(Box<JobNotice>),
+    #[n(8)]
+    Job(#[n(0)] Box<JobNotice>),
 }
 
 impl Notice {
@@ -103,12 +136,15 @@ impl Notice {
 }
 
 /// An event in a queue. It is kept encoded, so it holds on to no record of the state.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct QueuedEvent {
     /// Its room.
+    #[n(0)]
     pub room: RoomName,
     /// When it happened.
+    #[n(1)]
     pub at: UnixMillis,
+    #[cbor(n(2), with = "minicbor::bytes")]
     bytes: Vec<u8>,
 }
 
@@ -116,7 +152,7 @@ impl QueuedEvent {
     /// An event of a room.
     #[must_use]
     pub fn new(at: UnixMillis, room: &RoomSummary, notice: &Notice) -> Arc<Self> {
-        let mut bytes = postcard::to_stdvec(&(room, notice)).expect("every value has an encoding");
+        let mut bytes = minicbor::to_vec((room, notice)).expect("every value has an encoding");
         bytes.shrink_to_fit();
         Arc::new(Self {
             room: room.name.clone(),
@@ -128,7 +164,7 @@ impl QueuedEvent {
     /// What it was made from.
     #[must_use]
     pub fn content(&self) -> Option<(RoomSummary, Notice)> {
-        postcard::from_bytes(&self.bytes).ok()
+        minicbor::decode(&self.bytes).ok()
     }
 
     /// With its place in a queue.
@@ -138,25 +174,33 @@ impl QueuedEvent {
 }
 
 /// What one receiver is owed. Never empty.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct EventQueue {
     /// By their numbers, oldest first.
+    #[cbor(n(0), with = "adapter")]
     pub events: Map<u64, Arc<QueuedEvent>>,
+    #[n(1)]
     bytes: usize,
+    #[cbor(n(2), with = "adapter")]
     bytes_by_room: Map<RoomName, usize>,
 }
 
 /// See the module's documentation.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub struct Outbox {
     /// The webhooks in each node's configuration. A receiver gets events while any node names it.
+    #[cbor(n(0), with = "adapter")]
     pub configured: Map<NodeId, Arc<BTreeSet<Webhook>>>,
     /// The events that wait.
+    #[cbor(n(1), with = "adapter")]
     pub queues: Map<Receiver, EventQueue>,
     /// Their size.
+    #[n(2)]
     pub bytes: usize,
     /// Events that were dropped because the outbox was full.
+    #[n(3)]
     pub dropped: u64,
+    #[n(4)]
     last_number: u64,
 }
 
@@ -260,10 +304,12 @@ impl Outbox {
 }
 
 /// A change of the outbox.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum WebhookCommand {
     /// A node names the webhooks of its configuration.
-    Configure(NodeId, BTreeSet<Webhook>),
+    #[n(0)]
+    Configure(#[n(0)] NodeId, #[n(1)] BTreeSet<Webhook>),
     /// These events are delivered, or given up.
-    Confirm(Receiver, Vec<u64>),
+    #[n(1)]
+    Confirm(#[n(0)] Receiver, #[n(1)] Vec<u64>),
 }

@@ -80,14 +80,11 @@ impl WriteBudget {
 pub fn size(command: &Command) -> usize {
     match command {
         Command::Join(_)
-        | Command::JoinWith(..)
         | Command::Rejoin(_)
         | Command::Activate { .. }
         | Command::Leave { .. }
-        | Command::Depart { .. }
         | Command::Rehome { .. } => 0,
-        // Every command can be encoded; if not, the group refuses it.
-        _ => postcard::experimental::serialized_size(command).unwrap_or(0),
+        _ => flotilla_model::encoding::encoded_len(command),
     }
 }
 

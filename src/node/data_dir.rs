@@ -8,7 +8,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use flotilla_model::command::Entry;
+use flotilla_model::command::LoggedCommand;
 use flotilla_model::encoding::decode_entry;
 use flotilla_storage::{FORMAT, OpenError, check_format, stored_format};
 use serde::{Deserialize, Serialize};
@@ -201,7 +201,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub fn introduction(&self) -> Result<Option<Entry>, DataDirError> {
+    pub fn introduction(&self) -> Result<Option<LoggedCommand>, DataDirError> {
         let path = self.path.join(INTRODUCTION);
         match fs::read(&path).map(|bytes| decode_entry(&bytes)) {
             Ok(Ok(entry)) => Ok(Some(entry)),

@@ -53,14 +53,16 @@ pub use proto::frame::Body;
 /// Nodes of different versions reject each other. A new optional field needs no new version.
 pub const VERSION: u8 = 7;
 
-/// This program's version with what it reads of other nodes, as it is registered.
+/// The newest formats that this program reads.
+pub const FORMATS: Formats = Formats {
+    log: flotilla_model::encoding::VERSION,
+    mesh: VERSION,
+};
+
+/// Returns this program's version, labelled with [`FORMATS`].
 #[must_use]
 pub fn software_version() -> String {
-    let formats = Formats {
-        log: flotilla_model::encoding::VERSION,
-        mesh: VERSION,
-    };
-    formats.tell(env!("CARGO_PKG_VERSION"))
+    FORMATS.label(env!("CARGO_PKG_VERSION"))
 }
 
 /// Silence after which a node is unreachable, unless the configuration says otherwise.

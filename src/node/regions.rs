@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_model::State;
-use flotilla_model::command::{Command, Entry, Join, Rejection, Reply};
-use flotilla_model::encoding::encode_entry;
+use flotilla_model::command::{Command, Join, LoggedCommand, Rejection, Reply};
+use flotilla_model::encoding::{decode_reply, encode_entry};
 use flotilla_model::id::{Region, RequestId, Revision, UnixMillis};
 use flotilla_model::participant::takes_place;
 use flotilla_model::region::RegionCommand;
@@ -66,7 +66,7 @@ pub fn client(
 
 /// A command as it travels between regions.
 fn encode(request: RequestId, command: Command) -> Vec<u8> {
-    encode_entry(&Entry {
+    encode_entry(&LoggedCommand {
         at: UnixMillis(0),
         request,
         command,
@@ -259,13 +259,10 @@ impl Remote {
         for mut client in self.clients(state, region) {
             let call = timeout_at(begun + PROPOSE_MAX, client.propose(request.clone()));
             let reason = match call.await {
-                Ok(Ok(reply)) => {
-                    match postcard::from_bytes::<Result<Reply, Rejection>>(&reply.get_ref().result)
-                    {
-                        Ok(result) => return Ok((result?, Revision(reply.get_ref().changed))),
-                        Err(error) => error.to_string(),
-                    }
-                }
+                Ok(Ok(reply)) => match decode_reply(&reply.get_ref().result) {
+                    Ok(result) => return Ok((result?, Revision(reply.get_ref().changed))),
+                    Err(error) => error.to_string(),
+                },
                 Ok(Err(status)) => status.message().to_owned(),
                 Err(_) => "no answer".to_owned(),
             };

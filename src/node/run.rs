@@ -24,7 +24,7 @@ use tracing::{error, info, warn};
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::Body;
-use crate::mesh::proto::FoundRequest;
+use crate::mesh::proto::BootstrapRequest;
 use crate::mesh::{Mesh, enroll};
 use crate::regions;
 use crate::shard::Shards;
@@ -310,8 +310,8 @@ pub async fn enlist(config: &Config, seeds: Vec<String>) -> anyhow::Result<(Stri
         if group.is_initialized() {
             bail!("this data folder has a log of region `{}` already: start the node, or use an empty cluster.data_dir", config.region);
         }
-        let request = FoundRequest { cluster_id: enrolled.cluster_id.clone(), region: config.region.clone(), node: config.node_id, address };
-        let reply = regions::client(&channels, &enrolled.seed, Lane::Mesh)?.found(request).await;
+        let request = BootstrapRequest { cluster_id: enrolled.cluster_id.clone(), region: config.region.clone(), node: config.node_id, address };
+        let reply = regions::client(&channels, &enrolled.seed, Lane::Mesh)?.bootstrap(request).await;
         let reply = reply.map_err(|status| anyhow!("{}: {}", enrolled.seed, status.message()))?;
         data.set_introduction(&reply.get_ref().entry)?;
         group.bootstrap_in(enrolled.cluster_id.clone()).await?;

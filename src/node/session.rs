@@ -319,21 +319,13 @@ impl Task {
             .observe(started.elapsed().as_secs_f64() * 1000.0);
         if left_in_log {
             let reason = LeaveReason::StateMismatch;
-            let leave = match self.session.epoch() {
-                Some(epoch) => Command::Depart {
-                    room,
-                    identity,
-                    sid,
-                    epoch,
-                    reason,
-                },
-                None => Command::Leave {
-                    room,
-                    identity,
-                    sid: Some(sid),
-                    reason,
-                    revoke_before: None,
-                },
+            let leave = Command::Leave {
+                room,
+                identity,
+                sid: Some(sid),
+                reason,
+                revoke_before: None,
+                epoch: self.session.epoch(),
             };
             if let Err(error) = node.group.propose(new_request(), leave).await {
                 debug!(%error, "leaving failed");
@@ -677,7 +669,7 @@ impl Task {
         let is_unsettled = self.is_unsettled;
         let node = self.node.clone();
         self.proposal = Some(Box::pin(async move {
-            if let Command::Join(join) | Command::JoinWith(join, _) = &command
+            if let Command::Join(join) = &command
                 && let Err(full) = node.remote.reserve_seat(join).await
             {
                 return (request, Err(CommitError::Rejected(full)));

@@ -139,9 +139,7 @@ impl WorkerSession {
     #[must_use]
     pub fn has_job_changes(&self, state: &State) -> bool {
         let assigned = state.agents.assignments.get(&self.id);
-        assigned.map_or(!self.assigned.is_empty(), |all| {
-            !all.shares_all_with(&self.assigned)
-        })
+        assigned.map_or(!self.assigned.is_empty(), |all| !all.ptr_eq(&self.assigned))
     }
 
     /// Returns offers for the worker's new jobs, and terminations for its removed jobs.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_model::extension::DataTrack;
+use flotilla_model::data_track::DataTrack;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomSid, TrackSid, UnixMillis, fnv1a};
 use flotilla_model::participant::{Client, LeaveReason, Participant};
 use flotilla_model::permission::{Permission, SubscriptionPermission};
@@ -70,7 +70,7 @@ pub fn codec(codec: &EnabledCodec) -> proto::Codec {
 /// Converts a participant to protobuf. Includes only the tracks already announced to the room.
 #[must_use]
 pub fn participant_info(participant: &Participant) -> proto::ParticipantInfo {
-    let data_tracks = &participant.extension.data_tracks;
+    let data_tracks = &participant.data_tracks;
     let announced = participant.tracks.values().filter(|track| track.announced);
     proto::ParticipantInfo {
         sid: participant.sid.to_string(),

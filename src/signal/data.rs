@@ -57,10 +57,7 @@ impl DataOut {
             .participants
             .get(&self.from_identity)
             .filter(|one| one.sid == self.from)?;
-        Some((
-            publisher,
-            &publisher.extension.data_tracks.get(&handle)?.sid,
-        ))
+        Some((publisher, &publisher.data_tracks.get(&handle)?.sid))
     }
 
     /// Returns a predicate for the recipients. It extends [`Self::is_for`] by limiting data track

@@ -137,12 +137,26 @@ async fn media_data_and_server_api_work_across_regions() -> Result<()> {
 
     // A call in one region changes a participant of a second, and a read in the third has the change.
     let nyc = listeners[0].0;
-    api(
+    let publish = proto::PublishDataTrackRequest {
+        pub_handle: 1,
+        name: "pose".to_owned(),
+        ..Default::default()
+    };
+    anna.ask(proto::signal_request::Message::PublishDataTrackRequest(
+        publish,
+    ))
+    .await?;
+    told(&mut to_anna, "the data track", |response| {
+        matches!(response, Told::PublishDataTrackResponse(_))
+    })
+    .await?;
+    let updated = api(
         &cluster,
         5,
         "UpdateParticipant",
         json!({ "identity": "anna", "metadata": "captain" }),
     )?;
+    ensure!(updated["data_tracks"][0]["name"] == "pose", "{updated}");
     ensure!(
         api(
             &cluster,

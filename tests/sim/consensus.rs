@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use flotilla_media::command::Command as EngineCommand;
-use flotilla_model::command::{Command, Entry, Origin};
+use flotilla_model::command::{Command, LoggedCommand, Origin};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{NodeId, RequestId, UnixMillis};
 
@@ -127,11 +127,15 @@ impl World {
     /// Reports an entry's node losses and departures to the invariants, with the true state of the
     /// nodes and clients. Runs when the first replica applies the entry.
     fn note_first(&mut self, advance: &Advance) {
-        for (Entry { command, .. }, (_, result)) in
+        for (LoggedCommand { command, .. }, (_, result)) in
             advance.entry.commands.iter().zip(&advance.outcomes)
         {
-            if let Command::NodeLostIn {
-                node, stint, cause, ..
+            if let Command::NodeLost {
+                node,
+                boot,
+                returns: Some(_),
+                cause,
+                ..
             } = command
                 && result.is_ok()
             {
@@ -139,7 +143,7 @@ impl World {
                 let process = suspect
                     .process
                     .as_ref()
-                    .filter(|process| process.boot == stint.boot);
+                    .filter(|process| process.boot == *boot);
                 let holds = process.is_some_and(|process| process.lease.holds(self.instant()));
                 let fact = Fact::Condemned {
                     node: node.0,
@@ -263,7 +267,7 @@ impl World {
                 again.push(*request);
             }
             pending.sent = Some(now);
-            commands.push(Entry {
+            commands.push(LoggedCommand {
                 // The leader sets the timestamp.
                 at: UnixMillis(0),
                 request: *request,
@@ -288,7 +292,12 @@ impl World {
         }
     }
 
-    fn renamed(&mut self, id: u64, commands: Vec<Entry>, again: &[RequestId]) -> Vec<Entry> {
+    fn renamed(
+        &mut self,
+        id: u64,
+        commands: Vec<LoggedCommand>,
+        again: &[RequestId],
+    ) -> Vec<LoggedCommand> {
         let mut renamed = Vec::new();
         for entry in commands {
             let (request, mut name) = (entry.request, entry.request);
@@ -311,7 +320,7 @@ impl World {
                     process.pending.insert(name, copy);
                 }
             }
-            renamed.push(Entry {
+            renamed.push(LoggedCommand {
                 request: name,
                 ..entry
             });

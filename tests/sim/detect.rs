@@ -10,7 +10,7 @@ use flotilla_control::liveness::fence::{Deed, Guard, WayBack, way_back};
 use flotilla_control::liveness::table::{Ailment, Question, is_idle};
 use flotilla_control::orphans::Orphan;
 use flotilla_model::State;
-use flotilla_model::cluster::{LossCause, Stint};
+use flotilla_model::cluster::{LivenessEpoch, LossCause};
 use flotilla_model::command::Command;
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::LeaveReason;
@@ -114,9 +114,9 @@ impl World {
         for step in steps {
             match step {
                 Step::Ask { case, within } => {
-                    let boot = case.stint.boot;
+                    let boot = case.epoch.boot;
                     if self.bug == Some(Bug::VerdictAlone) && self.node(id).replica.leads() {
-                        self.condemn(id, case.suspect, case.stint, LossCause::Unreachable);
+                        self.condemn(id, case.suspect, case.epoch, LossCause::Unreachable);
                         continue;
                     }
                     let open: BTreeSet<u64> = case.witnesses().iter().map(|node| node.0).collect();
@@ -144,10 +144,10 @@ impl World {
                 }
                 Step::Condemn {
                     suspect,
-                    stint,
+                    epoch,
                     cause,
                     ..
-                } => self.condemn(id, suspect, stint, cause),
+                } => self.condemn(id, suspect, epoch, cause),
                 Step::Pause(suspect) => {
                     let until = self.now + ASK_AGAIN.as_micros() as u64;
                     self.process(id).pauses.push((until, suspect));
@@ -162,12 +162,13 @@ impl World {
         }
     }
 
-    fn condemn(&mut self, id: u64, suspect: NodeId, stint: Stint, cause: LossCause) {
-        let command = Command::NodeLostIn {
+    fn condemn(&mut self, id: u64, suspect: NodeId, epoch: LivenessEpoch, cause: LossCause) {
+        let command = Command::NodeLost {
             node: suspect,
-            stint,
+            boot: epoch.boot,
+            returns: Some(epoch.returns),
             cause,
-            taker: None,
+            successor: None,
         };
         self.propose(id, command, Waiter::Verdict(suspect));
     }
@@ -589,12 +590,13 @@ impl World {
                 && !process.rooms.has_session(&orphan.room, &orphan.sid)
             {
                 self.witness.coverage.orphans_left += 1;
-                let command = Command::Depart {
+                let command = Command::Leave {
                     room: orphan.room,
                     identity: orphan.identity,
-                    sid: orphan.sid,
-                    epoch: orphan.epoch,
+                    sid: Some(orphan.sid),
+                    epoch: Some(orphan.epoch),
                     reason: LeaveReason::SignalClose,
+                    revoke_before: None,
                 };
                 self.propose(id, command, Waiter::Orphan);
             }

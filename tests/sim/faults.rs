@@ -562,6 +562,7 @@ impl World {
                     sid: None,
                     reason: LeaveReason::ParticipantRemoved,
                     revoke_before: Some(before),
+                    epoch: None,
                 }
             }
             _ => return,

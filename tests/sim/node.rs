@@ -18,7 +18,7 @@ use flotilla_model::command::{Command, Origin, Rejection, Reply};
 use flotilla_model::id::{BootId, Epoch, NodeId, ParticipantSid, RequestId, RoomName};
 use flotilla_node::control::reconcile::Reconciler;
 use flotilla_node::hub::rooms::Rooms;
-use flotilla_node::mesh::{Body, proto, software_version};
+use flotilla_node::mesh::{Body, FORMATS, proto};
 use flotilla_node::takeover::store::Store;
 use flotilla_raft::Change;
 use flotilla_signal::config::SessionConfig;
@@ -481,7 +481,10 @@ fn record(id: u64, boot: BootId) -> Record {
         relay_addresses: vec![relay],
         capacity: 0,
         state: NodeState::Serving,
-        version: software_version(),
+        version: String::new(),
+        formats: FORMATS,
+        returns: 0,
+        floating_ips: Vec::new(),
     }
 }
 

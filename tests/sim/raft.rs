@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use flotilla_model::State;
-use flotilla_model::command::Entry;
+use flotilla_model::command::LoggedCommand;
 use flotilla_model::encoding::{decode_snapshot, encode_snapshot, state_hash};
 use flotilla_model::id::UnixMillis;
 use flotilla_model::request::Requests;
@@ -369,7 +369,12 @@ impl Replica {
     }
 
     /// Appends the commands as one entry. Returns false if this replica is not the leader.
-    pub fn propose(&mut self, wall: UnixMillis, commands: Vec<Entry>, out: &mut Vec<Out>) -> bool {
+    pub fn propose(
+        &mut self,
+        wall: UnixMillis,
+        commands: Vec<LoggedCommand>,
+        out: &mut Vec<Out>,
+    ) -> bool {
         if self.role != Role::Leader {
             return false;
         }
@@ -397,7 +402,7 @@ impl Replica {
     fn write(
         &mut self,
         at: UnixMillis,
-        commands: Vec<Entry>,
+        commands: Vec<LoggedCommand>,
         members: Option<Members>,
         out: &mut Vec<Out>,
     ) {
@@ -496,7 +501,7 @@ impl Replica {
                 } else {
                     0
                 };
-                let applied = self.state.apply(&Entry {
+                let applied = self.state.apply(&LoggedCommand {
                     at: UnixMillis(entry.at.0 + skew),
                     ..proposed.clone()
                 });

@@ -264,12 +264,13 @@ impl Planet {
             let has_client =
                 |_: &_, sid: &_| self.clients.iter().any(|client| client.is_at(at, sid));
             for orphan in orphans.look(now, &site.state, has_client) {
-                site.done(Command::Depart {
+                site.done(Command::Leave {
                     room: orphan.room,
                     identity: orphan.identity,
-                    sid: orphan.sid,
-                    epoch: orphan.epoch,
+                    sid: Some(orphan.sid),
+                    epoch: Some(orphan.epoch),
                     reason: LeaveReason::SignalClose,
+                    revoke_before: None,
                 });
             }
         }

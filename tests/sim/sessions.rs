@@ -722,7 +722,7 @@ impl World {
         let participant = room.and_then(|room| room.participants.get(task.session.identity()));
         let keepers: Vec<NodeId> = participant
             .into_iter()
-            .flat_map(|participant| state.keepers(participant))
+            .flat_map(|participant| state.standbys(participant))
             .collect();
         for keeper in keepers {
             self.send_frame(id, keeper.0, None, Body::Checkpoint(checkpoint.clone()));

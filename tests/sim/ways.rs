@@ -124,7 +124,7 @@ impl World {
         let peers: BTreeMap<NodeId, Peer> = book
             .all()
             .iter()
-            .filter(|(node, _)| state.nodes.contains_key(node))
+            .filter(|(node, _)| state.nodes.contains_key(*node))
             .map(|(node, sign)| {
                 let peer = Peer {
                     silence: book.silence(sign, now),

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_model::cluster::{Formats, NodeState};
 use flotilla_model::command::{Command, Join, Origin, Outcome, ParticipantUpdate, Rejection};
-use flotilla_model::id::{BootId, NodeId, RoomName, UnixMillis};
+use flotilla_model::id::{NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::Client;
 use flotilla_model::permission::Permission;
 use flotilla_raft::ProposeError;
@@ -141,21 +140,10 @@ async fn few_large_changes_do_not_stay_in_the_log() {
 /// A node's record and a participant that it serves.
 async fn enter(cluster: &Cluster, identity: &str) {
     let node = cluster.any();
-    let formats = Formats {
-        log: flotilla_model::encoding::VERSION,
-        ..Formats::UNTOLD
-    };
     let record = flotilla_model::cluster::Node {
-        id: node.id,
         region: "default".into(),
-        boot: BootId(1),
         cluster_address: node.address.clone(),
-        admin_address: String::new(),
-        client_url: String::new(),
-        relay_addresses: Vec::new(),
-        capacity: 0,
-        state: NodeState::Serving,
-        version: formats.tell("0.1.0"),
+        ..flotilla_model::fixture::node(node.id.0)
     };
     node.propose(Command::PutNode(record))
         .await
@@ -164,6 +152,7 @@ async fn enter(cluster: &Cluster, identity: &str) {
     let join = Join {
         room: "call".into(),
         create: None,
+        setup: None,
         sid: "PA_1".into(),
         identity: identity.into(),
         name: String::new(),

@@ -24,7 +24,7 @@ use crate::work::{self, Work};
 
 /// How often a node is asked what it is and has.
 const LOOK: Duration = Duration::from_millis(25);
-/// Wait before joining or founding is tried again.
+/// Wait before joining or bootstrap is tried again.
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// What nodes and the world share. All of it is used by one thread; locks are never held across an await.

@@ -58,7 +58,6 @@ async fn register(node: u64, boot: BootId, group: &Group) -> bool {
     let record = Node {
         boot,
         cluster_address: crate::network::address(node),
-        version: format!("0+log{}", flotilla_model::encoding::VERSION),
         ..fixture::node(node)
     };
     let request = RequestId(rand::random());

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
-use flotilla_model::cluster::{LossCause, Stint};
+use flotilla_model::cluster::{LivenessEpoch, LossCause};
 use flotilla_model::id::NodeId;
 
 use super::quorum::{Case, Impression, place_in_line};
@@ -67,7 +67,7 @@ pub enum Step {
         /// The node to declare lost.
         suspect: NodeId,
         /// The liveness epoch in which the node was suspected.
-        stint: Stint,
+        epoch: LivenessEpoch,
         /// The cause of the loss.
         cause: LossCause,
         /// When the node's last message arrived.
@@ -88,7 +88,7 @@ pub struct Judge {
     /// The crashed leader, and the time at which this node will campaign to replace it.
     standing: Option<(NodeId, Instant)>,
     /// Liveness epochs of the nodes that were not lost at the last tick.
-    serving: BTreeMap<NodeId, Stint>,
+    serving: BTreeMap<NodeId, LivenessEpoch>,
     /// When each node's current liveness epoch was first seen. Earlier silence is ignored.
     back: BTreeMap<NodeId, Instant>,
 }
@@ -121,12 +121,12 @@ impl Judge {
     /// arrive.
     fn notice_returns(&mut self, view: &View<'_>) {
         let nodes = view.state.nodes.iter();
-        let serving: BTreeMap<NodeId, Stint> = nodes
+        let serving: BTreeMap<NodeId, LivenessEpoch> = nodes
             .filter(|(_, record)| !record.state.is_lost())
-            .map(|(node, record)| (*node, record.stint()))
+            .map(|(node, record)| (*node, record.liveness_epoch()))
             .collect();
-        for (node, stint) in &serving {
-            if self.serving.get(node) != Some(stint) {
+        for (node, epoch) in &serving {
+            if self.serving.get(node) != Some(epoch) {
                 self.back.insert(*node, view.now);
             }
         }
@@ -193,7 +193,7 @@ impl Judge {
                 let case = Case {
                     judge: self.node,
                     suspect: *suspect,
-                    stint: record.stint(),
+                    epoch: record.liveness_epoch(),
                     impression,
                     voters: view.voters.clone(),
                     gone: gone(view.voters, view),
@@ -240,7 +240,7 @@ impl Judge {
             {
                 steps.push(Step::Condemn {
                     suspect: node,
-                    stint: record.stint(),
+                    epoch: record.liveness_epoch(),
                     cause: LossCause::Stalled,
                     heard: signs[&node].last(),
                 });
@@ -265,7 +265,7 @@ impl Judge {
                 let heard = sign.last();
                 return vec![Step::Condemn {
                     suspect,
-                    stint: case.stint,
+                    epoch: case.epoch,
                     cause,
                     heard,
                 }];

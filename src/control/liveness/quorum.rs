@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_model::cluster::{LossCause, Stint};
+use flotilla_model::cluster::{LivenessEpoch, LossCause};
 use flotilla_model::id::NodeId;
 
 use super::table::Finding;
@@ -30,7 +30,7 @@ pub struct Case {
     pub suspect: NodeId,
     /// The suspect's liveness epoch when it was first suspected. The evidence applies only to this
     /// epoch.
-    pub stint: Stint,
+    pub epoch: LivenessEpoch,
     /// The suspect's status as seen by the observer.
     pub impression: Impression,
     /// The group's voters.
@@ -142,7 +142,7 @@ mod tests {
         Case {
             judge: NodeId(1),
             suspect: NodeId(2),
-            stint: Stint {
+            epoch: LivenessEpoch {
                 boot: BootId(1),
                 returns: 0,
             },

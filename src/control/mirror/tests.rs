@@ -6,6 +6,7 @@ use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate, Reje
 use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::fixture::{create, join, join_of, leave, publish, track};
+use flotilla_model::id::RoomName;
 use flotilla_model::limit::SEAT_MS;
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::region::{RegionCommand, RegionStatus, Report};
@@ -165,7 +166,7 @@ fn concurrent_writes_keep_the_later_and_record_a_conflict() {
     assert!(
         sites
             .iter()
-            .all(|site| site.state.rooms[&"r".into()].metadata == "later")
+            .all(|site| site.state.rooms[&RoomName::from("r")].metadata == "later")
     );
     let listed = |site: &Site| {
         site.state
@@ -191,7 +192,10 @@ fn a_deleted_room_stays_deleted_and_its_name_is_free() {
     tell(&mut sites, 0, 1);
     assert!(sites[1].participant("r", "unseen").is_none());
     settle(&mut sites);
-    for room in sites.iter().map(|site| &site.state.rooms[&"r".into()]) {
+    for room in sites
+        .iter()
+        .map(|site| &site.state.rooms[&RoomName::from("r")])
+    {
         assert_eq!(
             (room.sid.as_str(), room.participants.len()),
             ("RM_second", 0)
@@ -213,6 +217,7 @@ fn client_leave_in_an_isolated_region_does_not_end_the_rejoined_session() {
             sid: None,
             reason,
             revoke_before: None,
+            epoch: None,
         });
         settle(&mut sites);
         assert!(
@@ -229,7 +234,7 @@ fn returning_region_restores_a_closed_room_only_if_it_has_participants() {
         let mut sites = call();
         sites[0].done(metadata("old"));
         settle(&mut sites);
-        let old = sites[0].state.rooms[&"r".into()].sid.clone();
+        let old = sites[0].state.rooms[&RoomName::from("r")].sid.clone();
         for site in &mut sites[1..] {
             site.done(RegionCommand::Report(Report {
                 silent: ["r0".into()].into(),
@@ -253,7 +258,10 @@ fn returning_region_restores_a_closed_room_only_if_it_has_participants() {
         } else {
             (old.as_str(), "old")
         };
-        for room in sites.iter().map(|site| &site.state.rooms[&"r".into()]) {
+        for room in sites
+            .iter()
+            .map(|site| &site.state.rooms[&RoomName::from("r")])
+        {
             assert_eq!((room.sid.as_str(), room.metadata.as_str()), expected);
         }
     }
@@ -278,7 +286,7 @@ fn a_feed_with_a_gap_an_old_revision_or_another_group_is_refused() {
         Err(BatchError::Behind { .. })
     ));
     let mut other = export(&sites[0]);
-    other.founding.term = 0;
+    other.bootstrap.term = 0;
     assert!(matches!(
         sites[1].import(now, &name, other),
         Err(BatchError::OtherGroup(_))
@@ -420,6 +428,7 @@ fn play(sites: &mut [Site], step: usize, (at, what, choice): (usize, u8, usize))
         sid: None,
         reason,
         revoke_before: None,
+        epoch: None,
     };
     let command = match what {
         0..=2 => Command::Join(join(format!("PA_{step}").into())),
@@ -487,7 +496,7 @@ proptest! {
     fn incremental_batches_add_up_to_the_full_export(steps in steps()) {
         let mut sites = three();
         let mut sent = State::default();
-        let mut mirror = Mirror::new(sites[0].name.clone(), export(&sites[0]).founding);
+        let mut mirror = Mirror::new(sites[0].name.clone(), export(&sites[0]).bootstrap);
         for (number, step) in steps.into_iter().enumerate() {
             play(&mut sites, number, step);
             let batch = sites[0].state.export_since(&sent).expect("has regions");

@@ -15,7 +15,7 @@ use crate::encoding::digest;
 use crate::event::{Event, RoomEvent};
 use crate::id::{DispatchId, JobId, Region, RoomName, UnixMillis, Version, WorkerId};
 use crate::limit;
-use crate::map::Map;
+use crate::map::{Map, changes};
 use crate::participant::LeaveReason;
 use crate::region::RegionStatus;
 use crate::room::{Room, RoomSetup};
@@ -104,9 +104,12 @@ impl State {
     pub(super) fn with_setup(
         &mut self,
         context: &mut Context<'_>,
-        (room, setup): (&RoomName, &RoomSetup),
+        (room, setup): (&RoomName, Option<&RoomSetup>),
         run: impl FnOnce(&mut Self, &mut Context<'_>) -> Result<Reply, Rejection>,
     ) -> Result<Reply, Rejection> {
+        let Some(setup) = setup else {
+            return run(self, context);
+        };
         setup
             .agents
             .iter()
@@ -211,7 +214,7 @@ impl State {
         true
     }
 
-    pub(crate) fn index_dispatch(
+    pub(super) fn index_dispatch(
         &mut self,
         (room, id): (&RoomName, &DispatchId),
         old: Option<&Dispatch>,
@@ -225,7 +228,7 @@ impl State {
             .change(Due::Dispatch(room.clone(), id.clone()), before, after);
         let [old, new] =
             [old, new].map(|dispatch| dispatch.map(|one| one.jobs.clone()).unwrap_or_default());
-        for (number, old, new) in old.changes(&new, Arc::eq) {
+        for (number, old, new) in changes(&old, &new) {
             for (job, is_new) in [(old, false), (new, true)] {
                 let Some((job, worker)) = job.and_then(|job| Some((job, job.worker()?))) else {
                     continue;
@@ -359,7 +362,7 @@ impl State {
         }
         for room in created {
             if self.dispatches_automatically(context.at, command) {
-                let request = Arc::default();
+                let request = Arc::<AgentRequest>::default();
                 self.add_dispatch(context, &room, &id_of(&room, &request), &request);
             }
         }
@@ -378,13 +381,13 @@ impl State {
     }
 
     fn dispatches_automatically(&self, at: UnixMillis, command: &Command) -> bool {
-        let is_wanted = match command {
-            Command::JoinWith(_, setup) | Command::PutRoomWith { setup, .. } => {
-                setup.agents.is_empty()
-            }
-            other => !matches!(other, Command::Region(_)),
+        let setup = match command {
+            Command::Join(join) => join.setup.as_deref(),
+            Command::PutRoom { setup, .. } => setup.as_deref(),
+            Command::Region(_) => return false,
+            _ => None,
         };
-        is_wanted
+        setup.is_none_or(|setup| setup.agents.is_empty())
             && self.agents.unnamed_seen_at.is_some_and(|seen| {
                 at < seen.after(UNNAMED_MS)
                     || self
@@ -419,7 +422,7 @@ impl State {
 }
 
 /// Equal requests in the tokens of one room are one dispatch.
-fn id_of(room: &RoomName, request: &Arc<AgentRequest>) -> DispatchId {
+fn id_of(room: &RoomName, request: &AgentRequest) -> DispatchId {
     DispatchId(format!("AD_{:016x}", digest(&(room, request))))
 }
 

@@ -109,7 +109,7 @@ impl Edit<'_> {
     }
 
     pub(super) fn note_forwards(&mut self, participant: &Arc<Participant>) {
-        if participant.is_forwarded() || !participant.extension.forwards.is_empty() {
+        if participant.is_forwarded() || !participant.forwards.is_empty() {
             self.forwarded
                 .push((self.room.name.clone(), Arc::clone(participant)));
         }
@@ -120,7 +120,7 @@ impl Edit<'_> {
         let participant = Arc::new(participant);
         let due = Due::Participant(self.room.name.clone(), participant.identity.clone());
         self.deadlines.change(due, None, participant.activate_by);
-        if participant.extension.job.is_none() {
+        if participant.job.is_none() {
             self.set_close_at(None);
         }
         self.note_forwards(&participant);
@@ -170,7 +170,7 @@ impl Edit<'_> {
         if participant.state != ParticipantState::Active {
             self.aborted.push(participant.sid.clone());
         }
-        let is_agent = |one: &Arc<Participant>| one.extension.job.is_some();
+        let is_agent = |one: &Arc<Participant>| one.job.is_some();
         if !is_agent(&participant) && self.room.participants.values().all(is_agent) {
             self.close_after_departure();
         }

@@ -13,7 +13,6 @@ use crate::cluster::Node;
 use crate::command::Rejection;
 use crate::event::{Event, RoomEvent};
 use crate::export::{Key, Record, RoomHeader};
-use crate::extension::Extension;
 use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant, Presence};
@@ -30,11 +29,11 @@ impl State {
         let Import {
             region, revision, ..
         } = import;
-        let founding = &self.region(region)?.founding;
-        if *founding != import.founding || self.regions.own_name() == Some(region) {
+        let bootstrap = &self.region(region)?.bootstrap;
+        if *bootstrap != import.bootstrap || self.regions.own_name() == Some(region) {
             return Err(Rejection::RegionRefused(format!(
-                "region {region} was founded by node {} in term {}, but the export is of node {} in term {}",
-                founding.node, founding.term, import.founding.node, import.founding.term
+                "region {region} was bootstrapped by node {} in term {}, but the export is of node {} in term {}",
+                bootstrap.node, bootstrap.term, import.bootstrap.node, import.bootstrap.term
             )));
         }
         let mut cursor = self
@@ -116,18 +115,12 @@ impl State {
                 self.import_dispatch(context, from, (room, id), Some(dispatch))
             }
             Record::Webhooks(room, webhooks) => self.add_room_webhooks(room, webhooks),
-            Record::Participant(room, participant, presence, data_blobs)
-            | Record::ExtendedParticipant(room, participant, presence, data_blobs, _) => {
+            Record::Participant(room, participant) => {
                 let participant = Participant {
-                    extension: match record {
-                        Record::ExtendedParticipant(.., extension) => Extension::clone(extension),
-                        _ => Extension::default(),
-                    },
                     presence: Presence {
                         imported_from: Some(from.clone()),
-                        ..*presence
+                        ..participant.presence
                     },
-                    data_blobs: data_blobs.clone(),
                     // The serving region meets that deadline.
                     activate_by: None,
                     ..Participant::clone(participant)
@@ -539,6 +532,6 @@ fn shown(participant: &Participant) -> impl PartialEq + '_ {
         metadata,
         attributes,
         permission,
-        &participant.extension.data_tracks,
+        &participant.data_tracks,
     )
 }

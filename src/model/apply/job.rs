@@ -205,7 +205,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
     fn is_agent_removed(&self, job: &Job) -> bool {
         self.context.events.iter().any(|event| matches!(event, Event::Room {
             change: RoomEvent::ParticipantLeft { participant, reason: LeaveReason::ParticipantRemoved }, ..
-        } if participant.extension.job == Some(job.id())))
+        } if participant.job == Some(job.id())))
     }
 
     /// Asks the worker with the least load, of this region if there is one.

@@ -1,13 +1,12 @@
 //! Participants that join.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::participant::may_publish;
 use super::{Context, State};
 use crate::agent::JOB_ATTRIBUTE;
 use crate::command::{Join, Outcome, Rejection, Reply};
-use crate::encoding::SERVICES_SINCE;
-use crate::extension::Extension;
 use crate::id::{Epoch, JobId, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{
@@ -52,7 +51,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.check_join(join)?;
         let (room, before) = self.session(&join.room, &join.identity, &join.sid)?;
-        if before.is_forwarded() || before.extension.job != self.job_of(join) {
+        if before.is_forwarded() || before.job != Self::job_of(join) {
             return Err(Rejection::StaleSession);
         }
         if !before.takes_place() {
@@ -71,21 +70,15 @@ impl State {
             version: before.version,
             subscription_permission: before.subscription_permission.clone(),
             tracks: before.tracks.clone(),
+            job: before.job.clone(),
+            moves_to: before.moves_to.clone(),
+            forwards: before.forwards.clone(),
             ..participant(join, context.at, before.epoch)
         };
         after
             .tracks
             .retain(|_, track| may_publish(&join.permission, track.source));
         after.presence.rejoins = rejoins;
-        after.extension.job.clone_from(&before.extension.job);
-        after
-            .extension
-            .moves_to
-            .clone_from(&before.extension.moves_to);
-        after
-            .extension
-            .forwards
-            .clone_from(&before.extension.forwards);
         self.begin_term(context.at, &join.room, &mut after);
         after.activate_by = Some(context.at.after(limit::ACTIVATION_MS));
         let mut edit = self.edit(&join.room, context.at);
@@ -122,8 +115,7 @@ impl State {
             return Err(Rejection::TokenRevoked);
         }
         // The agent of an attempt that is over must not come back beside the next one.
-        if self
-            .job_of(join)
+        if Self::job_of(join)
             .is_some_and(|id| self.job(&id).is_none_or(|job| job.room.name != join.room))
         {
             return Err(Rejection::TokenRevoked);
@@ -131,9 +123,9 @@ impl State {
         self.check_home(join.home)
     }
 
-    fn job_of(&self, join: &Join) -> Option<JobId> {
+    fn job_of(join: &Join) -> Option<JobId> {
         let (id, _attempt) = join.attributes.get(JOB_ATTRIBUTE)?.split_once(':')?;
-        (join.permission.agent && self.all_read(SERVICES_SINCE)).then(|| id.into())
+        join.permission.agent.then(|| id.into())
     }
 
     fn admit(&mut self, context: &mut Context<'_>, join: &Join) -> Reply {
@@ -146,14 +138,14 @@ impl State {
         let at = context
             .at
             .above(replaced.map(|(_, replaced)| replaced.joined_at));
-        let job = self.job_of(join);
+        let job = Self::job_of(join);
         let mut edit = self.edit(&join.room, context.at);
         if edit.room.participants.contains_key(&join.identity) {
             edit.remove(&join.identity, LeaveReason::DuplicateIdentity);
         }
         let epoch = edit.new_epoch();
         let mut participant = participant(join, at, epoch);
-        participant.extension.job = job;
+        participant.job = job;
         let participant = edit.add(participant);
         edit.finish(context);
         let room = self.rooms.get(&join.room).expect("it was just changed");
@@ -204,15 +196,22 @@ fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Participant {
         subscription_permission: SubscriptionPermission::default(),
         subscriptions: Subscriptions {
             auto: join.auto_subscribe,
-            explicit: std::collections::BTreeMap::new(),
+            explicit: BTreeMap::new(),
         },
-        tracks: std::collections::BTreeMap::new(),
+        tracks: BTreeMap::new(),
         client: join.client.clone(),
         home: join.home,
         epoch,
         data_blobs: DataBlobs::new(),
         presence: Presence::default(),
-        extension: Extension::default(),
+        data_tracks: BTreeMap::new(),
+        data_subscriptions: BTreeMap::new(),
+        wants_all_data: false,
+        last_data_handle: 0,
+        job: None,
+        moves_to: None,
+        forwards: BTreeMap::new(),
+        forwarded_from: None,
     }
 }
 

@@ -6,21 +6,16 @@ use std::sync::Arc;
 
 use super::region::id_in_use;
 use super::{Context, State, done};
-use crate::cluster::{LossCause, Node, NodeState, Stint};
+use crate::cluster::{LossCause, Node, NodeState};
 use crate::command::{Rehome, Rejection, Reply};
-use crate::encoding::REGIONS_SINCE;
 use crate::event::{Event, RoomEvent};
 use crate::id::{BootId, Epoch, Identity, NodeId, RoomName, Version};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant};
 
-/// Encoding version from which on the log counts a node's returns.
-const STINTS_SINCE: u8 = 5;
-
 impl State {
-    /// Whom an earlier start of the node's process served stays, under a new epoch: their sessions
-    /// are gone, their clients resume here or anywhere. A start that writes another record begins another
-    /// stint, as soon as every node knows what that is.
+    /// After a restart the node keeps its participants under a new epoch, and their clients may resume anywhere.
+    /// A changed record of the same boot begins a new liveness epoch.
     pub(super) fn put_node(
         &mut self,
         context: &mut Context<'_>,
@@ -36,6 +31,11 @@ impl State {
             limit::check_name("bytes of a node's address", text)?;
         }
         limit::check("shards", node.relay_addresses.len(), limit::SHARDS_MAX)?;
+        limit::check(
+            "floating IPs",
+            node.floating_ips.len(),
+            limit::FLOATING_IPS_MAX,
+        )?;
         self.check_formats(node)?;
         if let Some(other) = self.regions.nodes.get(&node.id) {
             return Err(id_in_use(node.id, &other.region));
@@ -43,16 +43,14 @@ impl State {
         let mut node = node.clone();
         let before = self.nodes.get(&node.id).cloned();
         match &before {
-            Some(present) if self.all_read(STINTS_SINCE) => {
-                let returns = present.stint().returns;
-                if **present == node.clone().with_returns(returns) {
+            Some(present) if present.boot == node.boot => {
+                node.returns = present.returns;
+                if **present == node {
                     return Ok(done(Version(0)));
                 }
-                let is_same_start = present.boot == node.boot;
-                node = node.with_returns(if is_same_start { returns + 1 } else { 0 });
+                node.returns = node.returns.saturating_add(1);
             }
-            Some(present) if **present == node => return Ok(done(Version(0))),
-            Some(_) => {}
+            Some(_) => node.returns = 0,
             None => limit::check("nodes", self.nodes.len() + 1, limit::NODES_MAX)?,
         }
         let (id, boot) = (node.id, node.boot);
@@ -63,10 +61,12 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Puts another record in a node's place.
+    /// Stores a node's record and emits an event, unless the record is unchanged.
     fn set_node(&mut self, context: &mut Context<'_>, node: Node) {
-        context.events.push(Event::NodeChanged(node.id));
-        self.nodes.insert(node.id, Arc::new(node));
+        if self.nodes.get(&node.id).is_none_or(|old| **old != node) {
+            context.events.push(Event::NodeChanged(node.id));
+            self.nodes.insert(node.id, Arc::new(node));
+        }
     }
 
     /// A node whose present start is this one.
@@ -79,7 +79,7 @@ impl State {
         }
     }
 
-    /// Another stint of the same start, for a node that is not taken for lost.
+    /// Another liveness epoch of the same start, for a node that is not taken for lost.
     pub(super) fn return_node(
         &mut self,
         context: &mut Context<'_>,
@@ -90,15 +90,15 @@ impl State {
         if node.state.is_lost() {
             return Err(Rejection::NodeNotFound);
         }
-        let returns = node.stint().returns + 1;
-        let node = Node::clone(node).with_returns(returns);
+        let mut node = Node::clone(node);
+        node.returns = node.returns.saturating_add(1);
         self.set_node(context, node);
         Ok(done(Version(0)))
     }
 
-    /// Whether a node reads whatever may be in the log. A refusal in words that older versions know.
+    /// Refuses a node that cannot read every entry that the log may hold.
     fn check_formats(&self, node: &Node) -> Result<(), Rejection> {
-        let (reads, needed) = (node.formats().log, self.log_version());
+        let (reads, needed) = (node.formats.log, self.log_version());
         if reads < needed {
             return Err(Rejection::NotPermitted(format!(
                 "this cluster's log has version {needed}, node {} reads up to {reads}",
@@ -138,20 +138,6 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    pub(super) fn remove_node_v1(
-        &mut self,
-        context: &mut Context<'_>,
-        id: NodeId,
-    ) -> Result<Reply, Rejection> {
-        if !self.nodes.contains_key(&id) {
-            return Err(Rejection::NodeNotFound);
-        }
-        self.remove_all_at(context, id, LeaveReason::ServerShutdown);
-        self.nodes.remove(&id);
-        context.events.push(Event::NodeRemoved(id));
-        Ok(done(Version(0)))
-    }
-
     /// Whom the standbys cannot take leaves: without its record, nobody could stay at the node.
     pub(super) fn remove_node(
         &mut self,
@@ -168,74 +154,40 @@ impl State {
         Ok(done(Version(0)))
     }
 
-    /// Repeated for a node that is lost already, it moves those who could not be taken then.
+    /// For a node that is already lost, this moves the participants that had no standby before.
     pub(super) fn lose_node(
         &mut self,
         context: &mut Context<'_>,
-        id: NodeId,
-        boot: BootId,
+        (id, boot, returns): (NodeId, BootId, Option<u32>),
         cause: LossCause,
+        successor: Option<NodeId>,
     ) -> Result<Reply, Rejection> {
-        let node = self.start(id, boot)?;
-        if !node.state.is_lost() {
-            let mut node = Node::clone(node);
-            node.state = NodeState::Lost { cause };
-            self.set_node(context, node);
-        }
-        self.move_all_at(context, id, Self::standby);
-        Ok(done(Version(0)))
-    }
-
-    /// As [`Self::lose_node`], with one node that takes everybody, and the moving addresses with them.
-    pub(super) fn lose_node_to(
-        &mut self,
-        context: &mut Context<'_>,
-        lost: (NodeId, BootId),
-        cause: LossCause,
-        taker: NodeId,
-    ) -> Result<Reply, Rejection> {
-        let (id, boot) = lost;
-        let node = self.start(id, boot)?;
-        let is_fit = |taker: &&Arc<Node>| {
-            taker.state == NodeState::Serving && taker.region == node.region && taker.id != id
-        };
-        let Some(heir) = self.nodes.get(&taker).filter(is_fit).cloned() else {
-            return self.lose_node(context, id, boot, cause);
-        };
-        let mut moved = Node::clone(node).with_moving_addresses(&[]);
-        moved.state = NodeState::Lost { cause };
-        let moving = node.moving_addresses();
-        if **node != moved {
-            self.set_node(context, moved);
-        }
-        let before = heir.moving_addresses();
-        let new = moving.iter().filter(|address| !before.contains(address));
-        let held: Vec<IpAddr> = before.iter().chain(new).copied().collect();
-        if held != before {
-            let heir = Node::clone(&heir).with_moving_addresses(&held);
-            self.set_node(context, heir);
-        }
-        self.move_all_at(context, id, |_, _| Some(taker));
-        Ok(done(Version(0)))
-    }
-
-    /// A verdict by what was seen of one stint.
-    pub(super) fn lose_node_in(
-        &mut self,
-        context: &mut Context<'_>,
-        lost: (NodeId, Stint),
-        cause: LossCause,
-        taker: Option<NodeId>,
-    ) -> Result<Reply, Rejection> {
-        let (id, stint) = lost;
-        let node = self.nodes.get(&id).ok_or(Rejection::NodeNotFound)?;
-        if node.stint() != stint {
+        let mut node = Node::clone(self.start(id, boot)?);
+        if returns.is_some_and(|returns| returns != node.returns) {
             return Err(Rejection::StaleEpoch);
         }
-        match taker {
-            Some(taker) => self.lose_node_to(context, (id, stint.boot), cause, taker),
-            None => self.lose_node(context, id, stint.boot, cause),
+        if !node.state.is_lost() {
+            node.state = NodeState::Lost { cause };
         }
+        let successor = successor
+            .and_then(|successor| self.nodes.get(&successor))
+            .filter(|other| {
+                other.state == NodeState::Serving && other.region == node.region && other.id != id
+            });
+        let Some(mut successor) = successor.map(|other| Node::clone(other)) else {
+            self.set_node(context, node);
+            self.move_all_at(context, id, Self::standby);
+            return Ok(done(Version(0)));
+        };
+        node.floating_ips
+            .retain(|ip| !successor.floating_ips.contains(ip));
+        successor.floating_ips.append(&mut node.floating_ips);
+        successor.floating_ips.truncate(limit::FLOATING_IPS_MAX);
+        let new_home = successor.id;
+        self.set_node(context, node);
+        self.set_node(context, successor);
+        self.move_all_at(context, id, |_, _| Some(new_home));
+        Ok(done(Version(0)))
     }
 
     pub(super) fn release_addresses(
@@ -245,28 +197,9 @@ impl State {
         boot: BootId,
         addresses: &[IpAddr],
     ) -> Result<Reply, Rejection> {
-        let node = self.start(id, boot)?;
-        let before = node.moving_addresses();
-        let kept: Vec<IpAddr> = before
-            .iter()
-            .filter(|a| !addresses.contains(a))
-            .copied()
-            .collect();
-        if kept != before {
-            let node = Node::clone(node).with_moving_addresses(&kept);
-            self.set_node(context, node);
-        }
-        Ok(done(Version(0)))
-    }
-
-    pub(super) fn lose_node_v1(
-        &mut self,
-        context: &mut Context<'_>,
-        id: NodeId,
-        boot: BootId,
-    ) -> Result<Reply, Rejection> {
-        self.start(id, boot)?;
-        self.remove_all_at(context, id, LeaveReason::SignalClose);
+        let mut node = Node::clone(self.start(id, boot)?);
+        node.floating_ips.retain(|ip| !addresses.contains(ip));
+        self.set_node(context, node);
         Ok(done(Version(0)))
     }
 
@@ -352,11 +285,10 @@ impl State {
                 (room.name.clone(), moves.collect())
             })
             .collect();
-        let awaits_client = self.all_read(REGIONS_SINCE);
         for (room, moves) in moves.iter().filter(|(_, moves)| !moves.is_empty()) {
             let mut edit = self.edit(room, context.at);
             for (identity, to) in moves {
-                edit.set_home(identity, *to, awaits_client);
+                edit.set_home(identity, *to, true);
             }
             edit.route_everything();
             edit.finish(context);

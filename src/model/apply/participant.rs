@@ -18,6 +18,7 @@ pub(super) struct Leave<'a> {
     pub(super) sid: Option<&'a ParticipantSid>,
     pub(super) reason: LeaveReason,
     pub(super) revoke_before: Option<UnixMillis>,
+    pub(super) epoch: Option<Epoch>,
 }
 
 /// Data that a participant keeps for the others.
@@ -69,6 +70,9 @@ impl State {
             None => self.present(room, identity),
         };
         let version = match present {
+            Ok((_, present)) if leave.epoch.is_some_and(|epoch| epoch != present.epoch) => {
+                return Err(Rejection::StaleEpoch);
+            }
             Ok(_) => {
                 let mut edit = self.edit(room, context.at);
                 edit.remove(identity, leave.reason);
@@ -88,25 +92,6 @@ impl State {
         Ok(done(version))
     }
 
-    /// Whoever has a newer epoch is at another node, or came back.
-    pub(super) fn depart(
-        &mut self,
-        context: &mut Context<'_>,
-        room: &RoomName,
-        (identity, sid, epoch): (&Identity, &ParticipantSid, Epoch),
-        reason: LeaveReason,
-    ) -> Result<Reply, Rejection> {
-        limit::check_name("bytes of a room's name", room.as_str())?;
-        limit::check_name("bytes of an identity", identity.as_str())?;
-        let (_, participant) = self.session(room, identity, sid)?;
-        if participant.epoch != epoch {
-            return Err(Rejection::StaleEpoch);
-        }
-        let mut edit = self.edit(room, context.at);
-        edit.remove(identity, reason);
-        Ok(done(edit.finish(context)))
-    }
-
     pub(super) fn update_participant(
         &mut self,
         context: &mut Context<'_>,
@@ -117,9 +102,7 @@ impl State {
         let (present, before) = self.present(room, identity)?;
         let mut after = updated(before, update)?;
         // As with LiveKit, only a token grants `agent`.
-        if update.permission.is_some() && self.all_read(crate::encoding::SERVICES_SINCE) {
-            after.permission.agent = before.permission.agent;
-        }
+        after.permission.agent = before.permission.agent;
         if after == **before {
             return Ok(participant_reply(present.version, before));
         }
@@ -135,7 +118,7 @@ impl State {
             participant.attributes = after.attributes;
             participant.permission = after.permission;
             if !participant.permission.can_publish_data {
-                participant.extension.data_tracks.clear();
+                participant.data_tracks.clear();
             }
         });
         edit.push(RoomEvent::ParticipantUpdated {

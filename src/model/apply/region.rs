@@ -13,7 +13,7 @@ use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis, Version};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant};
 use crate::region::{
-    Founding, RegionCommand, RegionRecord, RegionStatus, Stamp, Stamps, Subject, Tombstone,
+    Bootstrap, RegionCommand, RegionRecord, RegionStatus, Stamp, Stamps, Subject, Tombstone,
 };
 use crate::room::{Room, RoomOptions};
 
@@ -122,20 +122,20 @@ impl State {
         if let Some(known) = self.node(node) {
             return Err(id_in_use(node, &known.region));
         }
-        let mut founders = self
+        let mut starting = self
             .regions
             .present()
             .filter(|(name, _)| self.nodes_in(name).next().is_none());
-        if let Some((name, record)) = founders.find(|(_, record)| record.founding.node == node) {
-            // The first attempt may have ended before the founder had the answer.
-            let is_repeated = name == region && record.founding.address == address;
+        if let Some((name, record)) = starting.find(|(_, record)| record.bootstrap.node == node) {
+            // The first attempt may have ended before the first node had the answer.
+            let is_repeated = name == region && record.bootstrap.address == address;
             return if is_repeated {
                 Ok(())
             } else {
                 Err(id_in_use(node, name))
             };
         }
-        drop(founders);
+        drop(starting);
         if first.region == *region || self.region(region).is_ok() {
             return Err(Rejection::RegionRefused(format!(
                 "region {region} exists already"
@@ -147,13 +147,13 @@ impl State {
             limit::REGIONS_MAX,
         )?;
         if self.regions.own.is_none() {
-            let own = founded(1, first.id, &first.cluster_address);
-            self.regions.own = Some((first.region.clone(), own.founding.clone()));
+            let own = new_region(1, first.id, &first.cluster_address);
+            self.regions.own = Some((first.region.clone(), own.bootstrap.clone()));
             self.merge_region(context, &first.region, &own);
         }
         let removed = self.regions.records.get(region);
         let term = removed.map_or(1, |removed| removed.term.saturating_add(1));
-        self.merge_region(context, region, &founded(term, node, address));
+        self.merge_region(context, region, &new_region(term, node, address));
         Ok(())
     }
 
@@ -169,7 +169,7 @@ impl State {
         }
         let found = records.iter().find(|(name, _)| name == own);
         let (_, record) = found.ok_or_else(|| Rejection::RegionNotFound(own.clone()))?;
-        self.regions.own = Some((own.clone(), record.founding.clone()));
+        self.regions.own = Some((own.clone(), record.bootstrap.clone()));
         for (name, record) in records {
             self.merge_region(context, name, record);
         }
@@ -207,7 +207,7 @@ impl State {
             _ => {}
         }
         let record = RegionRecord {
-            founding: record.founding.clone(),
+            bootstrap: record.bootstrap.clone(),
             term: term.saturating_add(1),
             status,
         };
@@ -226,7 +226,7 @@ impl State {
         if known.is_some_and(|known| known.rank() >= record.rank()) {
             return false;
         }
-        let is_replaced = known.is_some_and(|known| known.founding != record.founding);
+        let is_replaced = known.is_some_and(|known| known.bootstrap != record.bootstrap);
         if is_replaced || record.status == RegionStatus::Removed {
             self.evict(context, region);
             let nodes: Vec<NodeId> = self.nodes_in(region).map(|node| node.id).collect();
@@ -294,7 +294,9 @@ impl State {
             return Err(Rejection::RoomFull);
         }
         let seats = &mut self.regions.seats;
-        seats.retain(|_, until| *until > at);
+        for (key, _) in seats.clone().iter().filter(|(_, until)| **until <= at) {
+            seats.remove(key);
+        }
         seats.insert((room.clone(), identity.clone()), at.after(limit::SEAT_MS));
         Ok(())
     }
@@ -337,8 +339,7 @@ impl State {
             Command::SetRoomMetadata { room, .. } => {
                 self.stamp(room, (&own, at), |all| &mut all.metadata)
             }
-            Command::PutRoom { create, options } => self.stamp_request(create, options, (&own, at)),
-            Command::PutRoomWith {
+            Command::PutRoom {
                 create, options, ..
             } => self.stamp_request(create, options, (&own, at)),
             _ => {}
@@ -469,10 +470,10 @@ impl State {
     }
 }
 
-fn founded(term: u32, node: NodeId, address: &str) -> RegionRecord {
+fn new_region(term: u32, node: NodeId, address: &str) -> RegionRecord {
     let address = address.to_owned();
     RegionRecord {
-        founding: Founding {
+        bootstrap: Bootstrap {
             term,
             node,
             address,

@@ -28,7 +28,11 @@ impl Edit<'_> {
 
     /// A track went.
     pub(super) fn unroute(&mut self, track: &TrackSid) {
-        self.routes_changed |= self.room.routes.remove(track).is_some();
+        // Removing an absent key would copy shared nodes.
+        if self.room.routes.contains_key(track) {
+            self.room.routes.remove(track);
+            self.routes_changed = true;
+        }
     }
 
     /// All tracks of a publisher are to be looked at again.

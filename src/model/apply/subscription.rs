@@ -139,7 +139,7 @@ pub(super) fn permission_changes(
                 });
             }
         }
-        let mut data_tracks = after.extension.data_tracks.values();
+        let mut data_tracks = after.data_tracks.values();
         if changes.len() > known
             || data_tracks.any(|track| {
                 subscriber.data_handle(before, &track.sid)

@@ -12,9 +12,10 @@ use std::sync::Arc;
 
 use crate::State;
 use crate::apply::Applied;
-use crate::cluster::{LossCause, Node, NodeState, Stint};
+use crate::cluster::{LivenessEpoch, LossCause, Node, NodeState};
 use crate::command::{
-    Command, CreateRoom, Entry, Origin, Outcome, ParticipantUpdate, Rehome, Rejection, Reply,
+    Command, CreateRoom, LoggedCommand, Origin, Outcome, ParticipantUpdate, Rehome, Rejection,
+    Reply,
 };
 use crate::event::{Event, RoomEvent};
 use crate::fixture::services::activate;
@@ -50,9 +51,9 @@ impl Replica {
         replica
     }
 
-    fn entry(&mut self, command: Command) -> Entry {
+    fn entry(&mut self, command: Command) -> LoggedCommand {
         self.request += 1;
-        Entry {
+        LoggedCommand {
             at: UnixMillis(self.now),
             request: RequestId(self.request),
             command,
@@ -239,6 +240,7 @@ fn a_room_that_exists_takes_over_what_a_request_says() {
             ..create("r")
         },
         options,
+        setup: None,
     };
     let nothing = RoomOptions {
         empty_timeout_ms: 0,
@@ -392,6 +394,7 @@ fn revoked_tokens_stay_out_until_the_revocation_ends() {
         sid: None,
         reason: LeaveReason::ParticipantRemoved,
         revoke_before: Some(UnixMillis(600_000)),
+        epoch: None,
     };
     assert_eq!(replica.refused(leave("r", "a")), Rejection::RoomNotFound);
     replica.done(join("r", "a", 1));
@@ -550,12 +553,13 @@ fn only_the_present_home_takes_a_participant_for_gone() {
     replica.done(join("r", "a", 1));
     replica.done(join("r", "b", 1));
     let before = replica.participant("r", "a").epoch;
-    let depart = |epoch| Command::Depart {
+    let depart = |epoch| Command::Leave {
         room: "r".into(),
         identity: "a".into(),
-        sid: "PA_a".into(),
-        epoch,
+        sid: Some("PA_a".into()),
+        epoch: Some(epoch),
         reason: LeaveReason::ServerShutdown,
+        revoke_before: None,
     };
     let moves = vec![Rehome {
         room: "r".into(),
@@ -570,16 +574,6 @@ fn only_the_present_home_takes_a_participant_for_gone() {
     let (_, events) = replica.done(depart(now));
     assert_eq!(told(&events), ["a left: ServerShutdown"]);
     assert_eq!(replica.refused(depart(now)), Rejection::ParticipantNotFound);
-    assert_eq!(
-        depart(now).worded_for(2),
-        Command::Leave {
-            room: "r".into(),
-            identity: "a".into(),
-            sid: Some("PA_a".into()),
-            reason: LeaveReason::ServerShutdown,
-            revoke_before: None,
-        }
-    );
 }
 
 #[test]

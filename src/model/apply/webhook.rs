@@ -125,13 +125,13 @@ impl State {
             }
             // Only a forwarded participant is active from the start. Events of its tracks follow.
             RoomEvent::ParticipantJoined(one) if is_told(one) => {
-                vec![Notice::Joined(Arc::clone(one))]
+                vec![Notice::Joined(for_event(one))]
             }
             RoomEvent::ParticipantUpdated {
                 participant: one,
                 before,
             } if is_told(one) && before.state != one.state => [
-                vec![Notice::Joined(Arc::clone(one))],
+                vec![Notice::Joined(for_event(one))],
                 of_tracks(one, one.tracks.values(), Notice::Published),
             ]
             .concat(),
@@ -146,11 +146,11 @@ impl State {
                 if !is_ours {
                     Vec::new()
                 } else if context.aborted.contains(&one.sid) {
-                    vec![Notice::Aborted(Arc::clone(one), *reason)]
+                    vec![Notice::Aborted(for_event(one), *reason)]
                 } else {
                     [
                         of_tracks(one, one.tracks.values(), Notice::Unpublished),
-                        vec![Notice::Left(Arc::clone(one), *reason)],
+                        vec![Notice::Left(for_event(one), *reason)],
                     ]
                     .concat()
                 }
@@ -211,4 +211,15 @@ fn of_tracks<'a>(
             )
         })
         .collect()
+}
+
+/// Drops the large fields that no webhook shows, so that they take no space in the outbox.
+fn for_event(participant: &Arc<Participant>) -> Arc<Participant> {
+    let mut participant = Arc::clone(participant);
+    if !participant.data_blobs.is_empty() || !participant.data_subscriptions.is_empty() {
+        let copy = Arc::make_mut(&mut participant);
+        copy.data_blobs.clear();
+        copy.data_subscriptions.clear();
+    }
+    participant
 }

@@ -1,6 +1,9 @@
-//! Stored bytes of every version are still understood, and today's are what they were.
+//! Checks the encoding against the files in `fixtures/`, and against malformed input.
 //!
-//! `FLOTILLA_WRITE_FIXTURES=1 cargo test -p flotilla-model fixtures` writes the files, which is needed once after [`VERSION`] was raised.
+//! A new optional field leaves those files unchanged. Rewrite them only to break compatibility:
+//! `FLOTILLA_WRITE_FIXTURES=1 cargo test -p flotilla-model fixture`.
+
+mod upgrade;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,21 +11,31 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::apply::tests::{Replica, node, publish, track};
-use crate::cluster::{LossCause, Node, NodeState, Stint};
-use crate::command::{Command, Origin, ParticipantUpdate, Rejection};
+use crate::apply::tests::{Replica, publish, track};
+use crate::cluster::{Formats, LossCause, Node, NodeState};
+use crate::command::{Command, Origin, Outcome, ParticipantUpdate, Rejection};
 use crate::export::{Key, Record};
 use crate::fixture::{create, join, join_of, leave};
 use crate::id::{Epoch, NodeId, Region, RequestId, Revision, UnixMillis};
 use crate::participant::LeaveReason;
 use crate::permission::SubscriptionPermission;
-use crate::region::{Founding, Import, RegionCommand, RegionStatus, Report};
+use crate::region::{Bootstrap, Import, RegionCommand, RegionStatus, Report};
 use crate::room::RoomOptions;
 use crate::track::{Layer, Quality, Source, Track, TrackCodec};
 use crate::unit::Size;
 
-/// One of every command of version 1 but `Expire` and `Noop`, some of them refused.
-fn commands_v1() -> Vec<Command> {
+/// A node record that does not depend on the current versions.
+fn node(id: u64, boot: u64) -> Node {
+    Node {
+        formats: Formats {
+            log: VERSION_MIN,
+            mesh: 7,
+        },
+        ..crate::apply::tests::node(id, boot)
+    }
+}
+
+fn room_commands() -> Vec<Command> {
     let mut described = track("TR_1", Source::Camera, true);
     described.codecs = vec![TrackCodec {
         mime: "video/vp8".to_owned(),
@@ -111,14 +124,11 @@ fn commands_v1() -> Vec<Command> {
             sid: None,
             reason: LeaveReason::ParticipantRemoved,
             revoke_before: Some(UnixMillis(77_000)),
+            epoch: None,
         },
         leave("hall", "c"),
         Command::Rehome { moves: Vec::new() },
-        Command::NodeLostV1 {
-            node: node(3, 30).id,
-            boot: node(3, 31).boot,
-        },
-        Command::RemoveNodeV1 {
+        Command::RemoveNode {
             node: node(3, 30).id,
         },
         Command::DeleteRoom {
@@ -136,75 +146,36 @@ fn update_track(track: Track) -> Command {
     }
 }
 
-/// What version 2 added.
-fn commands_v2() -> Vec<Command> {
+fn node_commands() -> Vec<Command> {
+    let floating_ips = vec![
+        [10, 79, 0, 202].into(),
+        "2001:db8::7".parse().expect("an address"),
+    ];
+    let (id, boot, cause) = (NodeId(2), node(2, 21).boot, LossCause::Crashed);
     vec![
-        Command::NodeLost {
-            node: node(1, 10).id,
-            boot: node(1, 10).boot,
-            cause: LossCause::Unreachable,
-        },
+        Command::node_lost(NodeId(1), node(1, 10).boot, LossCause::Unreachable),
         Command::PutNode(node(4, 40)),
-        Command::RemoveNode {
-            node: node(4, 40).id,
-        },
-    ]
-}
-
-/// What version 3 added.
-fn commands_v3() -> Vec<Command> {
-    let depart = |epoch| Command::Depart {
-        room: "hall".into(),
-        identity: "b".into(),
-        sid: "PA_b".into(),
-        epoch: Epoch(epoch),
-        reason: LeaveReason::ConnectionTimeout,
-    };
-    vec![depart(u64::MAX), depart(7)]
-}
-
-/// What version 4 added.
-fn commands_v4() -> Vec<Command> {
-    let moving = [[10, 79, 0, 202].into()];
-    let two = node(2, 21).with_moving_addresses(&moving);
-    vec![
-        Command::PutNode(node(1, 11)),
-        Command::PutNode(two),
-        Command::NodeLostTo {
-            node: node(2, 21).id,
-            boot: node(2, 21).boot,
-            cause: LossCause::Crashed,
-            taker: node(1, 11).id,
+        Command::PutNode(Node {
+            floating_ips,
+            ..node(2, 21)
+        }),
+        Command::NodeReturns { node: id, boot },
+        Command::NodeLost {
+            node: id,
+            boot,
+            returns: Some(1),
+            cause,
+            successor: Some(NodeId(4)),
         },
         Command::ReleaseAddresses {
-            node: node(1, 11).id,
-            boot: node(1, 11).boot,
-            addresses: vec![
-                [10, 79, 0, 203].into(),
-                "2001:db8::7".parse().expect("an address"),
-            ],
+            node: NodeId(4),
+            boot: node(4, 40).boot,
+            addresses: vec![[10, 79, 0, 202].into()],
         },
     ]
 }
 
-/// What version 5 added.
-fn commands_v5() -> Vec<Command> {
-    let (one, boot) = (node(1, 11).id, node(1, 11).boot);
-    let lost = |returns, taker| Command::NodeLostIn {
-        node: one,
-        stint: Stint { boot, returns },
-        cause: LossCause::Unreachable,
-        taker,
-    };
-    vec![
-        Command::NodeReturns { node: one, boot },
-        lost(0, None),
-        lost(1, Some(node(2, 21).id)),
-    ]
-}
-
-/// What version 6 added.
-fn commands_v6() -> Vec<Command> {
+fn other_commands() -> Vec<Command> {
     let short = RoomOptions {
         empty_timeout_ms: 7_000,
         sync_streams: true,
@@ -214,6 +185,7 @@ fn commands_v6() -> Vec<Command> {
         Command::PutRoom {
             create: create("hall"),
             options: short,
+            setup: None,
         },
         Command::StoreDataBlob {
             room: "hall".into(),
@@ -223,11 +195,20 @@ fn commands_v6() -> Vec<Command> {
             contents: Arc::from(*b"data"),
             bytes_max: 64_000,
         },
+        Command::Leave {
+            room: "hall".into(),
+            identity: "b".into(),
+            sid: Some("PA_b".into()),
+            epoch: Some(Epoch(u64::MAX)),
+            reason: LeaveReason::ConnectionTimeout,
+            revoke_before: None,
+        },
+        Command::Expire,
+        Command::Noop,
     ]
 }
 
-/// What version 7 added.
-fn commands_v7() -> Vec<Command> {
+fn region_commands() -> Vec<Command> {
     let (far, address) = (Region::from("far"), "far:7890".to_owned());
     let far_node = Arc::new(Node {
         region: far.clone(),
@@ -235,7 +216,7 @@ fn commands_v7() -> Vec<Command> {
     });
     let import = Import {
         region: far.clone(),
-        founding: Founding {
+        bootstrap: Bootstrap {
             term: 1,
             node: far_node.id,
             address: address.clone(),
@@ -292,17 +273,12 @@ fn commands_v7() -> Vec<Command> {
     commands
 }
 
-fn commands_v8() -> Vec<Command> {
+fn service_commands() -> Vec<Command> {
     use crate::agent::{AgentCommand, JobUpdate, Load};
-    use crate::extension::{DataTrack, ExtensionChange};
+    use crate::data_track::DataTrackChange;
     use crate::fixture::{self, services::*};
     use crate::webhook::WebhookCommand;
 
-    let data = DataTrack {
-        sid: "DTR_a".into(),
-        name: "pose".to_owned(),
-        info: vec![8, 1],
-    };
     let load = Load {
         percent: 30,
         jobs: 1,
@@ -318,6 +294,7 @@ fn commands_v8() -> Vec<Command> {
         Command::PutRoom {
             create: fixture::create("porch"),
             options: Default::default(),
+            setup: None,
         }
         .with_setup(setup()),
         dispatch("porch"),
@@ -329,58 +306,50 @@ fn commands_v8() -> Vec<Command> {
         )
         .into(),
         AgentCommand::RemoveWorker("none".into()).into(),
-        extend("hall", "f", ExtensionChange::PublishData(1, Arc::new(data))),
-        extend("hall", "f", ExtensionChange::UnpublishData(2)),
-        extend(
+        publish_data_track("hall", "f"),
+        update_data_tracks("hall", "f", DataTrackChange::Unpublish(2)),
+        update_data_tracks(
             "hall",
             "a",
-            ExtensionChange::SubscribeData([("DTR_a".into(), ("f".into(), true))].into()),
+            DataTrackChange::Subscribe([("DTR_f".into(), ("f".into(), true))].into()),
         ),
-        extend("hall", "a", ExtensionChange::WantAllData),
-        extend("hall", "a", ExtensionChange::Move(fixture::create("porch"))),
+        update_data_tracks("hall", "a", DataTrackChange::SubscribeAll),
+        Command::MoveParticipant {
+            room: "hall".into(),
+            identity: "a".into(),
+            destination: Box::new(create("porch")),
+        },
         forward("hall", "f", "porch"),
         Command::Webhook(WebhookCommand::Confirm(webhook("all").receiver, vec![1])),
     ]
 }
 
-/// Entries that a version could write.
-fn entries_of(version: u8) -> Vec<Entry> {
-    let later = [
-        commands_v2,
-        commands_v3,
-        commands_v4,
-        commands_v5,
-        commands_v6,
-        commands_v7,
-        commands_v8,
-    ];
-    let mut commands = commands_v1();
-    commands.extend([Command::Expire, Command::Noop]);
-    let later = later.iter().take(usize::from(version) - 1);
-    commands.extend(later.flat_map(|added| added()));
-    let with_origin = commands.len();
-    if version >= ORIGINS_SINCE {
-        commands.push(publish("hall", "f", "TR_9", Source::Camera));
-    }
-    let mut entries = numbered(commands);
-    for entry in &mut entries[with_origin..] {
-        entry.origin = Some(Origin {
-            sid: "PA_f".into(),
-            home: NodeId(2),
-        });
-    }
+/// At least one of each command of [`VERSION_MIN`]. Some are refused.
+fn entries() -> Vec<LoggedCommand> {
+    let with_origin = vec![publish("hall", "f", "TR_9", Source::Camera)];
+    let mut entries = numbered(
+        [
+            room_commands(),
+            node_commands(),
+            region_commands(),
+            service_commands(),
+            other_commands(),
+            with_origin,
+        ]
+        .concat(),
+    );
+    entries.last_mut().expect("is not empty").origin = Some(Origin {
+        sid: "PA_f".into(),
+        home: NodeId(2),
+    });
     entries
 }
 
-fn entries() -> Vec<Entry> {
-    entries_of(VERSION)
-}
-
-fn numbered(commands: Vec<Command>) -> Vec<Entry> {
+fn numbered(commands: Vec<Command>) -> Vec<LoggedCommand> {
     commands
         .into_iter()
         .enumerate()
-        .map(|(index, command)| Entry {
+        .map(|(index, command)| LoggedCommand {
             at: UnixMillis(1_700_000_000_000 + index as u64 * 100),
             request: RequestId(u128::MAX / 7 * (index as u128 % 6) + index as u128),
             command,
@@ -390,19 +359,15 @@ fn numbered(commands: Vec<Command>) -> Vec<Entry> {
 }
 
 fn state() -> State {
-    state_after(&entries())
-}
-
-fn state_after(entries: &[Entry]) -> State {
     let mut state = State::default();
-    for entry in entries {
+    for entry in &entries() {
         state.apply(entry);
     }
     state
 }
 
 /// Entries one after the other, each with its length in front.
-fn join_entries(entries: &[Entry]) -> Vec<u8> {
+fn join_entries(entries: &[LoggedCommand]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for entry in entries {
         let encoded = encode_entry(entry);
@@ -412,7 +377,7 @@ fn join_entries(entries: &[Entry]) -> Vec<u8> {
     bytes
 }
 
-fn split_entries(mut bytes: &[u8]) -> Vec<Entry> {
+fn split_entries(mut bytes: &[u8]) -> Vec<LoggedCommand> {
     let mut entries = Vec::new();
     while let Some((length, rest)) = bytes.split_first_chunk::<4>() {
         let (encoded, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
@@ -423,7 +388,8 @@ fn split_entries(mut bytes: &[u8]) -> Vec<Entry> {
     entries
 }
 
-fn fixture(name: &str, now: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
+/// Asserts that a fixture file equals `encoded`, and returns its contents.
+fn check_fixture(name: &str, encoded: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("fixtures")
         .join(name);
@@ -432,129 +398,79 @@ fn fixture(name: &str, now: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
         reason = "asks whether to write the current version's fixtures"
     )]
     if std::env::var("FLOTILLA_WRITE_FIXTURES").is_ok() {
-        std::fs::write(&path, now()).expect("the fixture can be written");
+        std::fs::write(&path, encoded).expect("the fixture can be written");
     }
-    std::fs::read(&path).expect("the fixture can be read")
-}
-
-/// Version 1's bytes are read as ever, and what it could write is still written as it did, so that
-/// its nodes read along.
-#[test]
-fn reads_fixtures_of_version_1() {
-    let state = state_after(&entries_of(1));
-    let entries_v1_bytes = fixture("entries-v1.bin", || join_entries(&entries_of(1)));
-    let snapshot_v1 = fixture("snapshot-v1.bin", || encode_snapshot(&state));
-    assert_eq!(split_entries(&entries_v1_bytes), entries_of(1));
-    let decoded = decode_snapshot(&snapshot_v1).expect("a stored snapshot decodes");
-    assert_eq!(decoded, state);
-    assert_eq!(decoded.next_deadline(), state.next_deadline());
-    assert_eq!(join_entries(&entries_of(1)), entries_v1_bytes);
-    assert_eq!(encode_snapshot(&state), snapshot_v1);
+    let stored = std::fs::read(&path).expect("the fixture can be read");
+    assert!(stored == encoded, "the encoding of {name} has changed");
+    stored
 }
 
 #[test]
-fn reads_fixtures_of_version_2() {
-    let state = state_after(&entries_of(2));
-    let entries_v2_bytes = fixture("entries-v2.bin", || join_entries(&entries_of(2)));
-    let snapshot_v2 = fixture("snapshot-v2.bin", || encode_snapshot(&state));
-    assert_eq!(split_entries(&entries_v2_bytes), entries_of(2));
-    let decoded = decode_snapshot(&snapshot_v2).expect("a stored snapshot decodes");
-    assert_eq!(decoded, state);
-    assert_eq!(snapshot_v2[0], 2, "it has a lost node");
-    let lost = decoded.nodes.get(&node(1, 10).id).expect("still known");
-    let cause = LossCause::Unreachable;
-    assert_eq!(lost.state, NodeState::Lost { cause });
-    assert_eq!(join_entries(&entries_of(2)), entries_v2_bytes);
-    assert_eq!(encode_snapshot(&state), snapshot_v2);
+fn entries_match_their_fixture() {
+    let stored = check_fixture("entries.bin", &join_entries(&entries()));
+    assert_eq!(split_entries(&stored), entries());
 }
 
-/// Version 3 has no snapshots of its own: nothing new stays in a state.
 #[test]
-fn reads_fixtures_of_version_3() {
-    let stored = fixture("entries-v3.bin", || join_entries(&entries_of(3)));
-    assert_eq!(split_entries(&stored), entries_of(3));
-    assert_eq!(join_entries(&entries_of(3)), stored);
+fn snapshot_matches_its_fixture() {
+    let stored = check_fixture("snapshot.bin", &encode_snapshot(&state()));
+    assert_eq!(decode_snapshot(&stored), Ok(state()));
 }
 
-/// Nor has version 4: who holds which address stands in a text that was always there.
 #[test]
-fn reads_fixtures_of_version_4() {
-    let stored = fixture("entries-v4.bin", || join_entries(&entries_of(4)));
-    assert_eq!(split_entries(&stored), entries_of(4));
-    assert_eq!(join_entries(&entries_of(4)), stored);
+fn region_feed_matches_its_fixture() {
+    let batch = state()
+        .export_since(&State::default())
+        .expect("has regions");
+    let stored = check_fixture("batch.bin", &encode_batch(&batch));
+    assert_eq!(decode_batch(&stored), Ok(batch));
 }
 
-/// Nor has version 5: a node's returns stand in the same text.
 #[test]
-fn reads_fixtures_of_version_5() {
-    let stored = fixture("entries-v5.bin", || join_entries(&entries_of(5)));
-    assert_eq!(split_entries(&stored), entries_of(5));
-    assert_eq!(join_entries(&entries_of(5)), stored);
-}
-
-/// Version 6 has data blobs behind the state.
-#[test]
-fn reads_fixtures_of_version_6() {
-    let state = state_after(&entries_of(6));
-    let stored = fixture("entries-v6.bin", || join_entries(&entries_of(6)));
-    assert_eq!(split_entries(&stored), entries_of(6));
-    let snapshot = fixture("snapshot-v6.bin", || encode_snapshot(&state));
-    assert_eq!(snapshot[0], 6, "a participant keeps data");
-    let decoded = decode_snapshot(&snapshot).expect("a stored snapshot decodes");
-    assert_eq!(decoded, state);
-    let hall = decoded.rooms.get(&RoomName::from("hall")).expect("exists");
-    let keeper = hall.participants.get(&Identity::from("a")).expect("is in");
-    assert_eq!(keeper.data_blobs.len(), 1);
-
-    assert_eq!(join_entries(&entries_of(6)), stored);
-    assert_eq!(encode_snapshot(&state), snapshot);
-}
-
-/// Version 7 has regions behind the data blobs, and the feed between regions.
-#[test]
-fn reads_fixtures_since_version_7() {
-    (7..=8).for_each(read_fixtures_with_regions);
-}
-
-/// Version 9 has no snapshots of its own: an origin does not stay in a state.
-#[test]
-fn reads_fixtures_of_version_9() {
-    let stored = fixture("entries-v9.bin", || join_entries(&entries_of(9)));
-    assert_eq!(split_entries(&stored), entries_of(9));
-    assert_eq!(join_entries(&entries_of(9)), stored);
-    assert_eq!(VERSION, 9, "a new version needs entries of its own");
-}
-
-fn read_fixtures_with_regions(version: u8) {
-    let entries = entries_of(version);
-    let state = state_after(&entries);
-    let stored = fixture(&format!("entries-v{version}.bin"), || {
-        join_entries(&entries)
+fn forwarded_reply_matches_its_fixture_and_has_data_tracks() {
+    let mut replica = Replica::new();
+    replica.done(join("hall", "a", 1));
+    replica.done(crate::fixture::services::publish_data_track("hall", "a"));
+    let (reply, _) = replica.done(Command::UpdateParticipant {
+        room: "hall".into(),
+        identity: "a".into(),
+        update: ParticipantUpdate::default(),
     });
-    assert_eq!(split_entries(&stored), entries);
-    let snapshot = fixture(&format!("snapshot-v{version}.bin"), || {
-        encode_snapshot(&state)
-    });
-    assert_eq!(snapshot[0], version);
-    assert_eq!(decode_snapshot(&snapshot).as_ref(), Ok(&state));
-    let export = state.export_since(&State::default()).expect("has regions");
-    let batch = fixture(&format!("batch-v{version}.bin"), || encode_batch(&export));
-    assert_eq!(
-        decode_batch(&batch)
-            .map(|batch| encode_batch(&batch))
-            .as_ref(),
-        Ok(&batch)
-    );
-    // The layout must not change under a version's name.
-    assert_eq!(join_entries(&entries), stored);
-    assert_eq!(encode_snapshot(&state), snapshot);
-    assert_eq!(encode_batch(&export), batch);
+    assert!(matches!(&reply.outcome, Outcome::Participant(one) if one.data_tracks.len() == 1));
+    let result = Ok(reply);
+    let stored = check_fixture("reply.bin", &encode_reply(&result));
+    assert_eq!(decode_reply(&stored), Ok(result));
+}
+
+#[test]
+fn obsolete_versions_are_refused() {
+    for found in 1..VERSION_MIN {
+        let error = Some(DecodeError::ObsoleteVersion { found });
+        assert_eq!(decode_entry(&[found, 0]).err(), error);
+        assert_eq!(decode_snapshot(&[found, 0]).err(), error);
+        assert_eq!(decode_batch(&[found, 0]).err(), error);
+    }
+}
+
+#[test]
+fn a_huge_declared_length_is_not_allocated() {
+    let snapshot = encode_snapshot(&state());
+    for length in 1..snapshot.len() {
+        // Gives each item in turn a huge 64-bit argument.
+        let frame = [
+            &snapshot[..length],
+            &[(snapshot[length] & 0xe0) | 27],
+            &[0x7f; 8],
+        ]
+        .concat();
+        let _ = decode_snapshot(&frame);
+    }
 }
 
 #[test]
 fn the_hash_is_that_of_the_snapshot() {
     let state = state();
-    let digest = Sha256::digest(encode_snapshot(&state));
+    let digest = Sha256::digest(&encode_snapshot(&state)[1..]);
     let first: [u8; 8] = digest[..8].try_into().expect("has 32 bytes");
     assert_eq!(state_hash(&state), u64::from_be_bytes(first));
     assert_ne!(state_hash(&state), state_hash(&State::default()));
@@ -567,11 +483,20 @@ fn refuses_what_is_not_an_encoding() {
     let mut newer = snapshot.clone();
     newer[0] = VERSION + 1;
     let error = decode_snapshot(&newer).expect_err("is not known");
-    let text = "encoding version 10 is not known, this program reads up to 9";
+    let text = format!(
+        "encoding version {} is not known, this program reads up to {VERSION}",
+        VERSION + 1
+    );
     assert_eq!(error.to_string(), text);
     for length in 1..snapshot.len() {
         let error = decode_snapshot(&snapshot[..length]).expect_err("is cut off");
-        assert!(matches!(error, DecodeError::Malformed { version: 1, .. }));
+        assert!(matches!(
+            error,
+            DecodeError::Malformed {
+                version: VERSION_MIN,
+                ..
+            }
+        ));
     }
     let mut longer = snapshot;
     longer.push(0);
@@ -603,6 +528,7 @@ proptest! {
         }
         let _ = decode_entry(&bytes);
         let _ = decode_batch(&bytes);
+        let _ = decode_reply(&bytes);
         let _ = decode_snapshot(&bytes);
         let mut snapshot = encode_snapshot(&state());
         for (index, value) in flips {

@@ -304,7 +304,7 @@ async fn propose(shared: &Shared, command: Command, is_claim: bool) -> Result<()
 async fn remove(shared: &Shared, id: WorkerId) {
     let command = Command::from(AgentCommand::RemoveWorker(id));
     while let Err(error) = shared.group.propose(new_request(), command.clone()).await
-        && !matches!(error, ProposeError::Stopped | ProposeError::NotYet { .. })
+        && !matches!(error, ProposeError::Stopped)
     {
         sleep(RETRY_AFTER).await;
     }

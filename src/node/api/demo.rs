@@ -165,7 +165,7 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
             };
             json!({
                 "id": node.id.0,
-                "region": state.regions.own.as_ref().map(|_| &node.region),
+                "region": state.regions.own.as_ref().map(|_| node.region.as_str()),
                 "client_url": node.client_url,
                 "role": role,
                 "alive": shared.mesh.is_alive(node.id, SILENT_MAX),

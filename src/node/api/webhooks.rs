@@ -42,9 +42,7 @@ pub async fn configure(node: NodeId, group: &Group, webhooks: &BTreeSet<Webhook>
     {
         let command = Command::Webhook(WebhookCommand::Configure(node, webhooks.clone()));
         match group.propose(new_request(), command).await {
-            Err(
-                ProposeError::NotYet { .. } | ProposeError::Stopped | ProposeError::Rejected(_),
-            ) => return false,
+            Err(ProposeError::Stopped | ProposeError::Rejected(_)) => return false,
             Err(_) => sleep(LOOK_INTERVAL).await,
             Ok(_) => {}
         }
@@ -118,7 +116,7 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
                 Err(retry_after) => delivery.handle_failure(Instant::now(), room, retry_after),
             },
             Some(unconfirmed) = confirming.next() => done.extend(unconfirmed),
-            () = group.wait_for(|state| queue(state).is_none_or(|now| !now.shares_all_with(&events))) => {}
+            () = group.wait_for(|state| queue(state).is_none_or(|now| !now.ptr_eq(&events))) => {}
             () = sleep_until(delivery.deadline()) => {}
         }
     }

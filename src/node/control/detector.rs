@@ -111,7 +111,7 @@ impl Watch {
         self.answers.spawn(async move {
             let mut questions = JoinSet::new();
             for witness in case.witnesses() {
-                let (mesh, suspect, boot) = (mesh.clone(), case.suspect, case.stint.boot);
+                let (mesh, suspect, boot) = (mesh.clone(), case.suspect, case.epoch.boot);
                 questions.spawn(async move {
                     let finding = mesh.inquire(witness, suspect, boot, within).await;
                     (witness, finding)
@@ -132,7 +132,7 @@ impl Watch {
     fn condemn(&mut self, condemn: Step) {
         let Step::Condemn {
             suspect,
-            stint,
+            epoch,
             cause,
             heard,
         } = condemn
@@ -150,11 +150,12 @@ impl Watch {
         // Another leader judges by what it sees itself: what this one saw may be long over by then.
         let term = group.status().term;
         self.steps.spawn(async move {
-            let lost = Command::NodeLostIn {
+            let lost = Command::NodeLost {
                 node: suspect,
-                stint,
+                boot: epoch.boot,
+                returns: Some(epoch.returns),
                 cause,
-                taker: group.state().taker(suspect),
+                successor: group.state().floating_ip_successor(suspect),
             };
             let begun = Instant::now();
             match group.propose_in_term(term, new_request(), lost).await {

@@ -61,12 +61,13 @@ pub async fn watch(node: NodeId, group: Group, hub: Hub, timeout: Duration, metr
 }
 
 async fn leave(group: &Group, orphan: Orphan) {
-    let command = Command::Depart {
+    let command = Command::Leave {
         room: orphan.room.clone(),
         identity: orphan.identity,
-        sid: orphan.sid.clone(),
-        epoch: orphan.epoch,
+        sid: Some(orphan.sid.clone()),
+        epoch: Some(orphan.epoch),
         reason: LeaveReason::SignalClose,
+        revoke_before: None,
     };
     match group.propose(new_request(), command).await {
         Ok(_) => info!(

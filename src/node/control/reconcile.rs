@@ -12,8 +12,8 @@ use flotilla_media::command::Command;
 use flotilla_media::relay::link::{NODE_ID_MAX, sibling};
 use flotilla_model::State;
 use flotilla_model::event::{Event, RoomEvent};
-use flotilla_model::extension::FORWARDED_HOME;
 use flotilla_model::id::{BootId, Epoch, NodeId, RoomName, TrackSid, fnv1a};
+use flotilla_model::participant::FORWARDED_HOME;
 use flotilla_model::track::Track;
 
 /// An order and the shard that it is for.
@@ -118,11 +118,11 @@ impl Reconciler {
                     }
                     RoomEvent::ParticipantLeft { participant, .. } => {
                         rooms.insert(room);
-                        rooms.extend(&participant.extension.forwarded_from);
+                        rooms.extend(&participant.forwarded_from);
                     }
                     RoomEvent::ParticipantMoved {
                         participant: one, ..
-                    } if !one.extension.forwards.is_empty() => _ = rooms.insert(room),
+                    } if !one.forwards.is_empty() => _ = rooms.insert(room),
                     _ => {}
                 },
             }
@@ -391,7 +391,7 @@ fn sources<'a>(state: &'a State, name: &RoomName) -> impl Iterator<Item = &'a Ro
         .filter(|room| room.homes.contains_key(&FORWARDED_HOME));
     room.into_iter()
         .flat_map(|room| room.participants.values())
-        .filter_map(|one| one.extension.forwarded_from.as_ref())
+        .filter_map(|one| one.forwarded_from.as_ref())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use flotilla_control::regions::{Observations, RegionJudge};
 use flotilla_model::State;
 use flotilla_model::encoding::decode_batch;
 use flotilla_model::id::Region;
-use flotilla_model::region::{Founding, RegionCommand, RegionStatus, Report};
+use flotilla_model::region::{Bootstrap, RegionCommand, RegionStatus, Report};
 use flotilla_raft::beat::beat;
 use flotilla_raft::{Lane, ProposeError, Role};
 use futures_util::StreamExt as _;
@@ -54,7 +54,7 @@ pub struct Lead {
 
 /// The import of one region. It ends when this is dropped.
 struct Importer {
-    founding: Founding,
+    bootstrap: Bootstrap,
     heard: watch::Receiver<Option<Instant>>,
     _task: JoinSet<()>,
 }
@@ -91,10 +91,10 @@ impl Lead {
                 is_running
                     && state
                         .region(name)
-                        .is_ok_and(|record| record.founding == importer.founding)
+                        .is_ok_and(|record| record.bootstrap == importer.bootstrap)
             });
             for (name, record) in state.regions.others() {
-                let start = || self.start_import(term, name, &record.founding);
+                let start = || self.start_import(term, name, &record.bootstrap);
                 importers.entry(name.clone()).or_insert_with(start);
             }
             let heard = importers
@@ -140,19 +140,19 @@ impl Lead {
             .collect()
     }
 
-    fn start_import(&self, term: u64, region: &Region, founding: &Founding) -> Importer {
+    fn start_import(&self, term: u64, region: &Region, bootstrap: &Bootstrap) -> Importer {
         let (note_heard, heard) = watch::channel(None);
         let feed = Feed {
             lead: self.clone(),
             term,
             region: region.clone(),
-            mirror: Mirror::new(region.clone(), founding.clone()),
+            mirror: Mirror::new(region.clone(), bootstrap.clone()),
             heard: note_heard,
         };
         let mut task = JoinSet::new();
-        task.spawn(feed.run(founding.address.clone()));
+        task.spawn(feed.run(bootstrap.address.clone()));
         Importer {
-            founding: founding.clone(),
+            bootstrap: bootstrap.clone(),
             heard,
             _task: task,
         }

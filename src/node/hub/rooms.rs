@@ -456,7 +456,7 @@ impl Rooms {
             }
             RoomEvent::ParticipantMoved { participant, .. } => {
                 let is_here = participant.home == self.node;
-                // Of two stints here, with another home in between, joiners would get what has a hole.
+                // Of two stays here, with another home in between, joiners would get what has a hole.
                 if let Some(local) = self.rooms.get_mut(name) {
                     local.cache.forget(&participant.sid);
                 }
@@ -762,7 +762,7 @@ impl Rooms {
             let publisher = own.and_then(|name| self.state.rooms.get(name)?.track(track));
             let forwards = publisher
                 .into_iter()
-                .flat_map(|(one, _)| one.extension.forwards.keys());
+                .flat_map(|(one, _)| one.forwards.keys());
             for room in forwards.chain(own) {
                 by_room
                     .entry(room)

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_model::cluster::{LossCause, Node};
-use flotilla_model::command::{Command, Entry, Rehome};
+use flotilla_model::command::{Command, LoggedCommand, Rehome};
 use flotilla_model::fixture;
-use flotilla_model::id::{BootId, RequestId, UnixMillis};
+use flotilla_model::id::{BootId, Identity, RequestId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::{Channels, ChannelsConfig};
 use flotilla_signal::data::{Cache, Sent};
@@ -64,7 +64,7 @@ impl World {
 
     fn apply(&mut self, command: Command) -> Arc<Change> {
         self.requests += 1;
-        let entry = Entry {
+        let entry = LoggedCommand {
             at: WALL,
             request: RequestId(self.requests),
             command,
@@ -94,7 +94,7 @@ impl World {
     }
 
     fn participant(&self, identity: &str) -> &flotilla_model::participant::Participant {
-        &self.state.rooms[&"r".into()].participants[&identity.into()]
+        &self.state.rooms[&RoomName::from("r")].participants[&Identity::from(identity)]
     }
 
     fn join(&mut self, identity: &str) -> Outlet {
@@ -204,6 +204,7 @@ async fn joiners_are_not_sent_what_somebody_said_who_has_left() {
         sid: None,
         reason: LeaveReason::ParticipantRemoved,
         revoke_before: None,
+        epoch: None,
     });
     // Its session ends a moment later.
     world.send("anna", 2, &[]);
@@ -249,7 +250,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
     rooms.restart(now, WALL, Arc::new(world.state.clone()));
     rooms.take_outgoing();
     let before = Arc::new(world.state.clone());
-    let first = world.state.apply(&Entry {
+    let first = world.state.apply(&LoggedCommand {
         at: WALL,
         request: RequestId(1000),
         command: Command::Rehome {
@@ -258,7 +259,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
         origin: None,
     });
     let revision = world.state.revision;
-    let second = world.state.apply(&Entry {
+    let second = world.state.apply(&LoggedCommand {
         at: WALL,
         request: RequestId(1001),
         command: Command::Rehome {
@@ -494,6 +495,7 @@ async fn rooms_are_forgotten_with_their_last_session() {
         sid: None,
         reason: LeaveReason::ClientInitiated,
         revoke_before: None,
+        epoch: None,
     });
     world.apply(Command::DeleteRoom { room: "r".into() });
     assert_eq!(
@@ -541,6 +543,7 @@ async fn who_has_left_is_a_stray_until_the_session_ends_and_who_joins_is_none() 
         sid: None,
         reason: LeaveReason::ClientInitiated,
         revoke_before: None,
+        epoch: None,
     });
     assert!(world.hub.has_strays(&world.state));
     world.hub.unregister(&"r".into(), &"PA_alice".into());
@@ -686,11 +689,11 @@ async fn when_a_home_is_lost_the_others_are_asked_for_what_came_from_it() {
     let asked = ask(3, &mut three, &mut [(2, &mut two)]);
     assert_eq!(asked, [NodeId(1), NodeId(2)]);
     assert_eq!(data_sent(&mut two), [(NodeId(3), 1, "PA_ben".to_owned())]);
-    let lost = world.apply(Command::NodeLost {
-        node: NodeId(1),
-        boot: BootId(1),
-        cause: LossCause::Unreachable,
-    });
+    let lost = world.apply(Command::node_lost(
+        NodeId(1),
+        BootId(1),
+        LossCause::Unreachable,
+    ));
     for rooms in [&mut two, &mut three] {
         rooms.pass_on(now, WALL, &lost);
     }

@@ -175,9 +175,9 @@ impl Doorkeeper {
             .collect();
         if let Ok(record) = state.region(&region)
             && members.is_empty()
-            && record.founding.node != node
+            && record.bootstrap.node != node
         {
-            members.push(record.founding.address.clone());
+            members.push(record.bootstrap.address.clone());
         }
         Ok(EnrollReply {
             cluster_id: self.cluster_id.clone(),
@@ -214,7 +214,10 @@ impl Doorkeeper {
 
 /// Whoever cannot read what may be in the log is told so, and not left to stop in the middle of it.
 fn check_formats(version: &str, state: &State) -> Result<(), Refusal> {
-    let (reads, needed) = (Formats::of(version).log, state.log_version());
+    let (reads, needed) = (
+        Formats::from_label(version).map_or(0, |formats| formats.log),
+        state.log_version(),
+    );
     if reads < needed {
         return Err(Refusal::TooOld { needed, reads });
     }
@@ -370,14 +373,14 @@ mod tests {
         let mut state = State::default();
         let mut put = |id, version: &str| {
             let node = Node {
-                version: version.to_owned(),
+                formats: Formats::from_label(version).expect("is a label"),
                 ..fixture::node(id)
             };
             state.nodes.insert(NodeId(id), Arc::new(node));
             state.clone()
         };
         let newer = put(1, "9.0.0+log9.mesh1");
-        let refused = check_formats("0.1.0", &newer).expect_err("reads too little");
+        let refused = check_formats("0.1.0+log2.mesh1", &newer).expect_err("reads too little");
         let text = refused.to_string();
         assert!(
             text.contains("version 9, your program reads up to 2"),
@@ -385,8 +388,8 @@ mod tests {
         );
         assert!(check_formats("9.0.0+log9.mesh1", &newer).is_ok());
         // As long as one node reads no more, nothing newer is in the log.
-        let mixed = put(2, "0.1.0");
-        assert!(check_formats("0.1.0", &mixed).is_ok());
+        let mixed = put(2, "0.1.0+log2.mesh1");
+        assert!(check_formats("0.1.0+log2.mesh1", &mixed).is_ok());
     }
 
     #[test]

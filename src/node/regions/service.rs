@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_model::State;
 use flotilla_model::command::Command;
-use flotilla_model::encoding::{decode_entry, encode_batch};
+use flotilla_model::encoding::{decode_entry, encode_batch, encode_reply};
 use flotilla_model::id::{NodeId, Region, Revision};
 use flotilla_model::region::RegionCommand;
 use flotilla_raft::ProposeError;
@@ -175,17 +175,15 @@ impl Regions for RegionService {
             Err(error) => return Err(unavailable(error)),
         };
         Ok(Response::new(proto::ProposeReply {
-            result: postcard::to_extend(&result, Vec::new())
-                .map_err(unavailable)?
-                .into(),
+            result: encode_reply(&result).into(),
             changed: group.state().regions.changed.0,
         }))
     }
 
-    async fn found(
+    async fn bootstrap(
         &self,
-        request: Request<proto::FoundRequest>,
-    ) -> Result<Response<proto::FoundReply>, Status> {
+        request: Request<proto::BootstrapRequest>,
+    ) -> Result<Response<proto::BootstrapReply>, Status> {
         let request = request.into_inner();
         self.check(&request.cluster_id)?;
         let (region, node) = (Region(request.region), NodeId(request.node));
@@ -198,7 +196,7 @@ impl Regions for RegionService {
         added.map_err(|error| Status::failed_precondition(error.to_string()))?;
         info!(%region, founder = %node, "a region was added");
         let enter = self.remote.group.state().introduction(region);
-        Ok(Response::new(proto::FoundReply {
+        Ok(Response::new(proto::BootstrapReply {
             entry: encode(new_request(), enter.into()).into(),
         }))
     }

@@ -26,10 +26,9 @@ use crate::control::fence::{Fence, FenceConfig};
 use crate::control::health::{self, Outcomes};
 use crate::control::regions::Lead;
 use crate::control::{
-    Follower, detector, detours, drain, floating_ip as moving_addresses, orphans, rebalance,
-    register,
+    Follower, detector, detours, drain, floating_ip, orphans, rebalance, register,
 };
-use crate::mesh::{REMOTE_BOUND, software_version};
+use crate::mesh::{FORMATS, REMOTE_BOUND};
 use crate::proposal::new_request;
 use crate::regions::Remote;
 use crate::session::Sessions;
@@ -215,7 +214,7 @@ impl Region {
         let (id, config, sessions) = (start.id, &start.config, &self.sessions);
         let (group, hub) = (|| sessions.group.clone(), || sessions.hub.clone());
         if let Some(floating) = &config.floating {
-            let keeping = moving_addresses::Keeping {
+            let keeping = floating_ip::Keeping {
                 plan: flotilla_control::floating_ip::Plan {
                     node: id,
                     boot: start.boot,
@@ -226,7 +225,7 @@ impl Region {
                 sessions: sessions.clone(),
                 lease: sessions.shards.lease().clone(),
             };
-            tasks.spawn(without_end(moving_addresses::watch(keeping)));
+            tasks.spawn(without_end(floating_ip::watch(keeping)));
         }
         let (moves, moving) = mpsc::channel(drain::MOVES_WAITING_MAX);
         let plan =
@@ -253,7 +252,7 @@ fn record(start: &Start, shards: &Shards) -> NodeRecord {
             .map(|first| first.saturating_add(shard.index as u16));
         told.unwrap_or(shard.address.port())
     });
-    let record = NodeRecord {
+    NodeRecord {
         id: start.id,
         region: config.region.as_str().into(),
         boot: start.boot,
@@ -265,10 +264,15 @@ fn record(start: &Start, shards: &Shards) -> NodeRecord {
             .collect(),
         capacity: config.participants_max,
         state: NodeState::Serving,
-        version: software_version(),
-    };
-    let own = config.floating.iter().map(|floating| floating.address);
-    record.with_moving_addresses(&own.collect::<Vec<_>>())
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        formats: FORMATS,
+        returns: 0,
+        floating_ips: config
+            .floating
+            .iter()
+            .map(|floating| floating.address)
+            .collect(),
+    }
 }
 
 /// A part of the node that ends only with it.

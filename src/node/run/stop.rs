@@ -147,11 +147,7 @@ impl Node {
         while !drain::is_empty(&self.group.state(), self.id) && begun.elapsed() < REJOIN_MAX {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let lost = Command::NodeLost {
-            node: self.id,
-            boot: self.boot,
-            cause: LossCause::Stopped,
-        };
+        let lost = Command::node_lost(self.id, self.boot, LossCause::Stopped);
         let proposal = self
             .group
             .propose_within(new_request(), lost, Duration::from_secs(2));

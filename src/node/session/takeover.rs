@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use flotilla_media::takeover::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
-use flotilla_model::encoding::REGIONS_SINCE;
 use flotilla_model::id::{Epoch, Identity, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
 use flotilla_signal::connect::Connect;
@@ -77,7 +76,6 @@ impl Sessions {
         let state = self.group.state();
         let (room, former) = participant_of(&state, connect)?;
         let is_taken = self.is_gone(former)
-            && state.all_read(REGIONS_SINCE)
             && may_rejoin(&connect.claims, former)
             && self
                 .hub

@@ -129,7 +129,7 @@ impl PathService {
                 let moving = state
                     .node(id)
                     .into_iter()
-                    .flat_map(|node| node.moving_addresses());
+                    .flat_map(|node| node.floating_ips.iter().copied());
                 let ips = reply
                     .ips
                     .iter()

@@ -81,7 +81,7 @@ impl CheckpointSender {
         let Some(participant) = session.participant(&state) else {
             return;
         };
-        for standby in state.keepers(participant) {
+        for standby in state.standbys(participant) {
             let process = (standby, state.node(standby).map(|node| node.boot));
             let full = (!synced.contains(&process)).then(|| store.checkpoint(&session.sid));
             let parts = full

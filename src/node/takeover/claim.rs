@@ -125,7 +125,7 @@ impl Takeover {
             .map(|node| node.id)
             .collect();
         if !state.nodes.contains_key(&claim.previous_home) {
-            nodes.extend(state.remote_keeper(&claim.session.sid, claim.previous_home));
+            nodes.extend(state.remote_standby(&claim.session.sid, claim.previous_home));
         }
         let recipients = nodes.into_iter().filter_map(|node| {
             let link = links.get(&node).filter(|link| link.connected)?;

@@ -360,11 +360,7 @@ mod tests {
             let node = world.state.nodes.get(&NodeId(id)).expect("exists");
             flotilla_model::cluster::Node::clone(node)
         };
-        let lost = |boot, cause| Command::NodeLost {
-            node: NodeId(1),
-            boot,
-            cause,
-        };
+        let lost = |boot, cause| Command::node_lost(NodeId(1), boot, cause);
         let boot = node(&world, 1).boot;
         takeovers.detected(NodeId(1), LossCause::Unreachable, Instant::now());
         let found = decided(&mut world, lost(boot, LossCause::Unreachable));

@@ -176,7 +176,7 @@ impl Store {
     /// A former standby receives no updates, and a stale checkpoint is worse than none.
     pub fn expire(&self, now: Instant, state: &State) {
         let needed: HashSet<_> = participants(state)
-            .filter(|one| one.home == self.node || state.keepers(one).any(|id| id == self.node))
+            .filter(|one| one.home == self.node || state.standbys(one).any(|id| id == self.node))
             .map(|one| &one.sid)
             .collect();
         self.lock().retain(|sid, entry| {

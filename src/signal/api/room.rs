@@ -5,7 +5,6 @@
 
 use flotilla_model::State;
 use flotilla_model::command::{Command, Outcome, ParticipantUpdate, Rejection, Reply};
-use flotilla_model::extension::ExtensionChange;
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::room::Room;
@@ -118,6 +117,7 @@ pub(super) fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Resul
     let command = Command::PutRoom {
         create: template.room(name, request.config, ids),
         options: template.options,
+        setup: None,
     };
     Ok(request.propose(command.with_setup(template.setup), request.room_response()))
 }
@@ -141,19 +141,21 @@ pub(super) fn move_or_forward(
         ));
     }
     let kind = ResponseKind::Transfer(destination.name.clone(), identity.clone());
-    let change = Box::new(match request.method {
-        "MoveParticipant" => ExtensionChange::Move(destination),
-        _ => ExtensionChange::Forward(destination, ids.participant()),
-    });
-    Ok(request.propose(
-        Command::Extend {
+    let destination = Box::new(destination);
+    let command = match request.method {
+        "MoveParticipant" => Command::MoveParticipant {
             room,
             identity,
-            sid: None,
-            change,
+            destination,
         },
-        kind,
-    ))
+        _ => Command::ForwardParticipant {
+            room,
+            identity,
+            destination,
+            forwarded_sid: ids.participant(),
+        },
+    };
+    Ok(request.propose(command, kind))
 }
 
 pub(super) fn list_rooms(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
@@ -203,6 +205,7 @@ pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
         sid: None,
         reason: LeaveReason::ParticipantRemoved,
         revoke_before,
+        epoch: None,
     };
     let format = request.format;
     Ok(Call::Propose {

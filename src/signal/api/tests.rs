@@ -6,7 +6,7 @@ use crate::data::inspect;
 use crate::media::Channel;
 use crate::session::CommitError;
 use crate::session::testing::{WALL, World, claims, config, microphone};
-use flotilla_model::command::{Entry, Rejection};
+use flotilla_model::command::{LoggedCommand, Rejection};
 use flotilla_model::id::RequestId;
 use livekit_protocol as proto;
 use proptest::prelude::*;
@@ -51,7 +51,7 @@ fn run(
     body: serde_json::Value,
 ) -> Result<serde_json::Value, ApiError> {
     let apply = |world: &mut World, command| {
-        let entry = Entry {
+        let entry = LoggedCommand {
             at: world.wall(),
             request: RequestId(1 << 64 | world.state.revision.0 as u128),
             command,
@@ -302,7 +302,7 @@ fn content_type_selects_json_or_protobuf() {
         panic!("a creation");
     };
     let mut world = World::new();
-    let applied = world.state.apply(&Entry {
+    let applied = world.state.apply(&LoggedCommand {
         at: WALL,
         request: RequestId(99),
         command,

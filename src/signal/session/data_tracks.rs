@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_model::command::Command;
-use flotilla_model::extension::{DataTrack, ExtensionChange};
+use flotilla_model::data_track::{DataTrack, DataTrackChange};
 use flotilla_model::id::{Identity, TrackSid};
 use flotilla_model::participant::Participant;
 use livekit_protocol as proto;
@@ -40,7 +40,7 @@ pub(super) struct DataTracks {
 impl DataTracks {
     pub(super) fn of(me: &Participant) -> Self {
         Self {
-            published: me.extension.data_tracks.clone(),
+            published: me.data_tracks.clone(),
             handles: BTreeMap::new(),
             asked: BTreeSet::new(),
         }
@@ -73,7 +73,7 @@ impl Live {
         };
         request_change(
             core,
-            ExtensionChange::PublishData(handle, Arc::new(track)),
+            DataTrackChange::Publish(handle, Arc::new(track)),
             request,
         );
     }
@@ -86,7 +86,6 @@ impl Live {
         // A pending proposal may free the name or handle, so leave that check to the state machine.
         let own = self
             .me
-            .extension
             .data_tracks
             .iter()
             .filter(|_| core.proposals.is_empty());
@@ -158,8 +157,7 @@ impl Live {
             .values()
             .filter(|one| one.sid != self.me.sid);
         others.flat_map(|one| {
-            one.extension
-                .data_tracks
+            one.data_tracks
                 .values()
                 .map(|track| (&one.identity, &track.sid))
         })
@@ -178,7 +176,7 @@ impl Live {
             .retain(|_, track| known.contains(track.sid.as_str()));
         self.data_tracks.handles.clear();
         if let Some(mut asked) = state.data_subscription.clone() {
-            let known = &self.me.extension.data_subscriptions;
+            let known = &self.me.data_subscriptions;
             asked.updates.retain(|one| {
                 one.subscribe
                     != known
@@ -192,7 +190,7 @@ impl Live {
     /// Notifies the client of changes to its data tracks and data subscriptions.
     pub(super) fn follow_data_tracks(&mut self, core: &mut Core) {
         let (room, me) = (Arc::clone(&self.room), Arc::clone(&self.me));
-        let (own, subscriptions) = (&me.extension.data_tracks, &me.extension.data_subscriptions);
+        let (own, subscriptions) = (&me.data_tracks, &me.data_subscriptions);
         if self.data_tracks.published != *own {
             let told = std::mem::replace(&mut self.data_tracks.published, own.clone());
             for (_, track) in told
@@ -216,7 +214,7 @@ impl Live {
                 ));
             }
         }
-        if me.extension.wants_all_data {
+        if me.wants_all_data {
             let unknown = self
                 .data_tracks_of_others()
                 .filter(|(_, sid)| !subscriptions.contains_key(sid));
@@ -288,11 +286,11 @@ impl Live {
 }
 
 pub(super) fn unpublish(core: &mut Core, asked: proto::UnpublishDataTrackRequest) {
-    let change = ExtensionChange::UnpublishData(asked.pub_handle.try_into().unwrap_or(0));
+    let change = DataTrackChange::Unpublish(asked.pub_handle.try_into().unwrap_or(0));
     request_change(core, change, Request::UnpublishDataTrack(asked));
 }
 
-fn request_change(core: &mut Core, change: ExtensionChange, request: Request) {
+fn request_change(core: &mut Core, change: DataTrackChange, request: Request) {
     if !propose(
         core,
         change,
@@ -312,33 +310,29 @@ fn subscribe(core: &mut Core, tracks: BTreeMap<TrackSid, (Identity, bool)>) {
         return;
     }
     let request = core.ids.request();
-    if let Some(Command::Extend { change, .. }) = core
+    if let Some(Command::UpdateDataTracks { change, .. }) = core
         .proposals
         .waiting_mut(&Purpose::DataSubscriptions, request)
-        && let ExtensionChange::SubscribeData(waiting) = &mut **change
+        && let DataTrackChange::Subscribe(waiting) = change
     {
         waiting.extend(tracks);
     } else {
         propose(
             core,
-            ExtensionChange::SubscribeData(tracks),
+            DataTrackChange::Subscribe(tracks),
             Purpose::DataSubscriptions,
         );
     }
 }
 
-pub(super) fn propose(core: &mut Core, change: ExtensionChange, purpose: Purpose) -> bool {
-    let (room, identity, sid) = (
-        core.room.clone(),
-        core.identity.clone(),
-        Some(core.sid.clone()),
-    );
+pub(super) fn propose(core: &mut Core, change: DataTrackChange, purpose: Purpose) -> bool {
+    let (room, identity, sid) = (core.room.clone(), core.identity.clone(), core.sid.clone());
     core.propose(
-        Command::Extend {
+        Command::UpdateDataTracks {
             room,
             identity,
             sid,
-            change: Box::new(change),
+            change,
         },
         purpose,
     )

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::command::{Command, CreateRoom, Join, Outcome, Rejection, Reply};
+use flotilla_model::data_track::DataTrackChange;
 use flotilla_model::event::RoomEvent;
-use flotilla_model::extension::ExtensionChange;
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use livekit_protocol as proto;
@@ -72,6 +72,7 @@ impl Pending {
             auto_subscribe: parameters.auto_subscribe,
             client,
             home: core.config.node,
+            setup: None,
         };
         // An unknown preset was refused with the upgrade request.
         let mut template = RoomTemplate::of_token(claims, &core.config).unwrap_or_default();
@@ -280,7 +281,11 @@ impl Live {
         }
         self.subscribe_to_all(core);
         if parameters.auto_subscribe_data {
-            data_tracks::propose(core, ExtensionChange::WantAllData, Purpose::DataTrack(None));
+            data_tracks::propose(
+                core,
+                DataTrackChange::SubscribeAll,
+                Purpose::DataTrack(None),
+            );
         }
         if let Some(offer) = parameters.publisher_offer {
             if self.me.client.sdk == proto::client_info::Sdk::Go as i32 {

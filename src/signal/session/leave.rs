@@ -40,21 +40,13 @@ impl Leaving {
         core.proposals.clear();
         let (room, identity) = (core.room.clone(), core.identity.clone());
         let sid = core.sid.clone();
-        let command = match epoch.filter(|_| reason != LeaveReason::ClientInitiated) {
-            Some(epoch) => Command::Depart {
-                room,
-                identity,
-                sid,
-                epoch,
-                reason,
-            },
-            None => Command::Leave {
-                room,
-                identity,
-                sid: Some(sid),
-                reason,
-                revoke_before: None,
-            },
+        let command = Command::Leave {
+            room,
+            identity,
+            sid: Some(sid),
+            reason,
+            revoke_before: None,
+            epoch: epoch.filter(|_| reason != LeaveReason::ClientInitiated),
         };
         core.propose(command, Purpose::Leave);
         let was_in = epoch.is_some();
@@ -193,12 +185,8 @@ impl Live {
     /// Moves the client to another room after `MoveParticipant`. It gets a new token and does a
     /// full reconnect, because that room may be on another shard. SDKs then republish their tracks.
     pub(super) fn follow_move(&self, core: &mut Core) -> Flow {
-        let Some(((name, sid), (key, secret))) = self
-            .me
-            .extension
-            .moves_to
-            .as_deref()
-            .zip(core.config.keys.first())
+        let Some(((name, sid), (key, secret))) =
+            self.me.moves_to.as_deref().zip(core.config.keys.first())
         else {
             return Flow::Stay;
         };

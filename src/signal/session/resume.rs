@@ -59,9 +59,7 @@ impl Session {
                 _ if live.media_closed => GONE_AFTER,
                 // Agents get the shorter timeout, because a job restarts only after its agent has
                 // left.
-                ParticipantState::Active if live.me.extension.job.is_none() => {
-                    config.resume_timeout
-                }
+                ParticipantState::Active if live.me.job.is_none() => config.resume_timeout,
                 _ => config.media_failed_timeout,
             };
             live.wait_for_resume(now + wait);

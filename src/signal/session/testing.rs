@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
-use flotilla_model::command::{Command, Entry};
+use flotilla_model::command::{Command, LoggedCommand};
 use flotilla_model::event::Event;
 use flotilla_model::fixture;
 use flotilla_model::id::{
@@ -389,7 +389,7 @@ impl World {
                 let refusal = CommitError::Unavailable("no leader".into());
                 (Err(refusal), Vec::new())
             } else {
-                let entry = Entry {
+                let entry = LoggedCommand {
                     at,
                     request,
                     command,

@@ -53,6 +53,7 @@ fn remove(identity: &str) -> Command {
         sid: None,
         reason: LeaveReason::ParticipantRemoved,
         revoke_before: None,
+        epoch: None,
     }
 }
 

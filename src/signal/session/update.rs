@@ -477,7 +477,7 @@ fn looks_alike(one: &Participant, other: &Participant) -> bool {
         && one.metadata == other.metadata
         && one.attributes == other.attributes
         && one.permission == other.permission
-        && one.extension.data_tracks == other.extension.data_tracks
+        && one.data_tracks == other.data_tracks
 }
 
 fn departed(sid: &ParticipantSid, known: &Known) -> proto::ParticipantInfo {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use flotilla_config::Config;
 use flotilla_control::liveness::table::{Ailment, Question, SignBook};
 use flotilla_model::cluster::Node;
-use flotilla_model::command::{Command, Entry, Join};
+use flotilla_model::command::{Command, Join, LoggedCommand};
 use flotilla_model::id::{BootId, NodeId, ParticipantSid, RequestId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::{State, fixture};
@@ -111,7 +111,6 @@ impl Here {
         for id in [1, 2, 3] {
             here.apply(Command::PutNode(Node {
                 boot: BootId(id),
-                version: "0+log4.mesh3".into(),
                 ..fixture::node(id)
             }));
         }
@@ -127,7 +126,7 @@ impl Here {
     fn apply(&mut self, command: Command) {
         self.requests += 1;
         let before = Arc::new(self.state.clone());
-        let applied = self.state.apply(&Entry {
+        let applied = self.state.apply(&LoggedCommand {
             at: AT,
             request: RequestId(self.requests),
             command,
@@ -199,6 +198,7 @@ impl Here {
                     sid: None,
                     reason: LeaveReason::ClientInitiated,
                     revoke_before: None,
+                    epoch: None,
                 });
                 self.rooms.unregister(&"r".into(), &sid(name));
             }

@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
-use flotilla_model::cluster::Node;
-use flotilla_model::command::{Command, Entry, ParticipantUpdate, Rehome};
+use flotilla_model::command::{Command, LoggedCommand, ParticipantUpdate, Rehome};
 use flotilla_model::event::Event;
 use flotilla_model::fixture;
 use flotilla_model::id::{Epoch, Identity, NodeId, RequestId, RoomName, TrackSid, UnixMillis};
@@ -87,10 +86,7 @@ impl World {
             codec: wire::Codec::new(1 << 20),
         };
         for id in [1, 2] {
-            world.command(Command::PutNode(Node {
-                version: "0+log3".into(),
-                ..fixture::node(id)
-            }));
+            world.command(Command::PutNode(fixture::node(id)));
         }
         world.settle();
         world
@@ -313,6 +309,7 @@ impl World {
                 sid: None,
                 reason: LeaveReason::ParticipantRemoved,
                 revoke_before: draw.flag().then_some(UnixMillis(self.wall)),
+                epoch: None,
             },
             (3, Some(present)) => {
                 let mut permission = present.permission.clone();
@@ -499,7 +496,7 @@ impl World {
             }
             return;
         }
-        let applied = self.state.apply(&Entry {
+        let applied = self.state.apply(&LoggedCommand {
             at: UnixMillis(self.wall),
             request,
             command,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_model::command::{Command, Entry};
+use flotilla_model::command::{Command, LoggedCommand};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, UnixMillis};
 
@@ -27,7 +27,7 @@ impl Holds {
         let Fact::Applied { advance, .. } = fact else {
             return Ok(());
         };
-        for (Entry { command, .. }, (_, result)) in
+        for (LoggedCommand { command, .. }, (_, result)) in
             advance.entry.commands.iter().zip(&advance.outcomes)
         {
             match command {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_model::command::{Command, Entry};
+use flotilla_model::command::{Command, LoggedCommand};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{ParticipantSid, RoomName, RoomSid};
 
@@ -31,7 +31,7 @@ impl Invariant for One {
         }
         self.seen = advance.entry.index;
         let commands = advance.entry.commands.iter();
-        for (Entry { command, .. }, change) in commands.zip(&advance.changes) {
+        for (LoggedCommand { command, .. }, change) in commands.zip(&advance.changes) {
             for event in &change.events {
                 let Event::Room { room, change, .. } = event else {
                     continue;

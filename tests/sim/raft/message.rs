@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use flotilla_model::command::{Entry, Rejection, Reply};
+use flotilla_model::command::{LoggedCommand, Rejection, Reply};
 use flotilla_model::id::{RequestId, UnixMillis};
 use flotilla_raft::Change;
 
@@ -26,7 +26,7 @@ pub struct Logged {
     /// Leader's wall clock.
     pub at: UnixMillis,
     /// The commands batched in this entry.
-    pub commands: Vec<Entry>,
+    pub commands: Vec<LoggedCommand>,
     /// The new membership, if this entry changes it.
     pub members: Option<Members>,
 }
@@ -103,7 +103,7 @@ pub enum RaftMessage {
     /// Proposals that a follower forwards to the leader.
     Forward {
         /// The proposals.
-        commands: Vec<Entry>,
+        commands: Vec<LoggedCommand>,
     },
     /// Rejects forwarded proposals because their receiver is not the leader.
     NotLeader {

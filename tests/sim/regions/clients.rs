@@ -239,6 +239,7 @@ impl Planet {
                         sid: None,
                         reason: LeaveReason::ParticipantRemoved,
                         revoke_before,
+                        epoch: None,
                     },
                 )
             }

@@ -1,6 +1,6 @@
 //! Fault injection for regions. Faults may overlap, and all end before the final fault-free phase.
 
-use flotilla_model::cluster::{LossCause, Node};
+use flotilla_model::cluster::LossCause;
 use flotilla_model::command::Command;
 use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
 use flotilla_model::id::NodeId;
@@ -82,11 +82,7 @@ impl Planet {
             9 => {
                 let node = site.nodes[other % 3];
                 let boot = site.state.nodes[&node].boot;
-                site.done(Command::NodeLost {
-                    node,
-                    boot,
-                    cause: LossCause::Crashed,
-                });
+                site.done(Command::node_lost(node, boot, LossCause::Crashed));
                 site.done(Command::PutNode(site.node(node)));
                 "node lost"
             }
@@ -96,13 +92,11 @@ impl Planet {
                 "operators fail each other"
             }
             _ => {
-                let old = Node {
-                    version: "0.1.0+log6.mesh4".to_owned(),
-                    ..site.node(NodeId(999))
-                };
+                let mut old = site.node(NodeId(999));
+                old.formats.log -= 1;
                 let is_refused = site.apply(Command::PutNode(old)).result.is_err();
                 self.hold("versions", is_refused, || {
-                    "a node that knows no regions got in".to_owned()
+                    "a node that cannot read the log was admitted".to_owned()
                 })?;
                 "node of the version before"
             }

@@ -124,6 +124,7 @@ impl Planet {
                             sid: None,
                             reason: LeaveReason::Unknown,
                             revoke_before: None,
+                            epoch: None,
                         });
                     }
                 }
@@ -132,10 +133,10 @@ impl Planet {
         }
         for record in &mut batch.records {
             match (self.bug, record) {
-                (Some(RegionBug::OrphansExported), Record::Participant(_, _, presence, _)) => {
-                    presence.awaits_client = false
+                (Some(RegionBug::OrphansExported), Record::Participant(_, orphan)) => {
+                    Arc::make_mut(orphan).presence.awaits_client = false
                 }
-                (Some(RegionBug::TermNotRaised), Record::Participant(_, moved, ..))
+                (Some(RegionBug::TermNotRaised), Record::Participant(_, moved))
                     if moved.epoch.term() > 0 =>
                 {
                     Arc::make_mut(moved).epoch = Epoch(1_000_000);

@@ -109,11 +109,11 @@ fn silence_before_a_node_registers_again_is_ignored() {
     let voters = BTreeSet::from([NodeId(1), SUSPECT, WITNESS]);
     let mut world = World::new();
     let serving = (*world.state.nodes[&SUSPECT]).clone();
-    world.apply(Command::NodeLost {
-        node: SUSPECT,
-        boot: serving.boot,
-        cause: LossCause::Unreachable,
-    });
+    world.apply(Command::node_lost(
+        SUSPECT,
+        serving.boot,
+        LossCause::Unreachable,
+    ));
     let lost = world.state.clone();
     world.apply(Command::PutNode(serving));
     let mut judge = Judge::new(NodeId(1), CONFIG);
@@ -160,15 +160,16 @@ fn witness_results_from_an_earlier_liveness_epoch_are_ignored() {
     let mut case = case.clone();
     case.findings.insert(WITNESS, Finding::Silent);
     let condemned = judge.judge(&view(now, &signs, &voters, &before), case.clone());
-    let [Step::Condemn { stint, cause, .. }] = condemned[..] else {
+    let [Step::Condemn { epoch, cause, .. }] = condemned[..] else {
         panic!("expected a loss: {condemned:?}");
     };
     // The loss is proposed after the node's return, so its epoch is stale.
-    let refused = world.refuse(Command::NodeLostIn {
+    let refused = world.refuse(Command::NodeLost {
         node,
-        stint,
+        boot: epoch.boot,
+        returns: Some(epoch.returns),
         cause,
-        taker: None,
+        successor: None,
     });
     assert_eq!(refused, Rejection::StaleEpoch);
     let steps = judge.judge(&view(now, &signs, &voters, &world.state), case);

@@ -122,11 +122,7 @@ fn lost_node_recovers_once_it_is_healthy() {
         assert!(guard.returned(&view(start, &held, &voters, &world.state)));
         let unwell = guard.look(&view(start, &held, &voters, &world.state), Ailment::Disk);
         assert_eq!(unwell, Deed::None, "not for long yet");
-        world.apply(Command::NodeLost {
-            node: NodeId(2),
-            boot: BootId(1),
-            cause,
-        });
+        world.apply(Command::node_lost(NodeId(2), BootId(1), cause));
         let lost = guard.look(&view(start, &held, &voters, &world.state), Ailment::Disk);
         assert!(matches!(lost, Deed::Lapsed(_)), "{lost:?}");
         let look = |guard: &mut Guard, at: Instant| {

@@ -1,7 +1,6 @@
 //! Unit and property tests of agents, webhooks and forwarded participants across regions.
 
 use flotilla_model::agent::{AgentCommand, JobPhase, JobUpdate};
-use flotilla_model::extension::ExtensionChange;
 use flotilla_model::fixture::services::*;
 
 use super::*;
@@ -101,7 +100,7 @@ fn forwarded_participant_is_visible_and_removable_in_any_region() {
         assert!(site.participant("s", "a").is_none());
         assert!(
             site.participant("r", "a")
-                .is_some_and(|one| one.extension.forwards.is_empty())
+                .is_some_and(|one| one.forwards.is_empty())
         );
     }
 }
@@ -129,11 +128,12 @@ fn act(site: &mut Site, step: usize, (what, choice): (u8, usize)) {
         (0..3, _) => unique(join_of(room, identity, home)).with_setup(setup()),
         (3, _) => remove(room, identity),
         (4, _) => return connect(site, &format!("w{step}")),
-        (5, _) => extend(
-            room,
-            identity,
-            ExtensionChange::Forward(create(other), format!("PA_{step}").into()),
-        ),
+        (5, _) => Command::ForwardParticipant {
+            room: room.into(),
+            identity: identity.into(),
+            destination: Box::new(create(other)),
+            forwarded_sid: format!("PA_{step}").into(),
+        },
         (6, _) if choice < 3 => Command::DeleteRoom { room: room.into() },
         (7 | 8, Some(job)) => report(worker, job, JobUpdate::Accepted("agent".into())),
         (9, Some(job)) => report(

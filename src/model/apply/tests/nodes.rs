@@ -6,11 +6,7 @@ use super::*;
 use crate::id::Region;
 
 fn lost(node: u64, boot: u64) -> Command {
-    Command::NodeLost {
-        node: NodeId(node),
-        boot: BootId(boot),
-        cause: LossCause::Crashed,
-    }
+    Command::node_lost(NodeId(node), BootId(boot), LossCause::Crashed)
 }
 
 #[test]
@@ -59,164 +55,127 @@ fn a_lost_nodes_participants_move_to_their_standby() {
     assert_eq!(told(&events)[..2], expected[..2]);
 }
 
-/// A node whose program reads the log of today.
-fn up_to_date(id: u64, boot: u64) -> Node {
-    let formats = crate::cluster::Formats {
-        log: crate::encoding::VERSION,
-        mesh: 1,
-    };
-    Node {
-        version: formats.tell("0.1.0"),
-        ..node(id, boot)
-    }
-}
-
-fn stint(replica: &Replica, id: u64) -> Stint {
-    replica.state.nodes[&NodeId(id)].stint()
+fn epoch(replica: &Replica, id: u64) -> LivenessEpoch {
+    replica.state.nodes[&NodeId(id)].liveness_epoch()
 }
 
 #[test]
-fn a_verdict_is_void_once_another_stint_has_begun() {
+fn node_lost_is_refused_after_a_new_liveness_epoch() {
     let mut replica = Replica::new();
-    for id in 1..=3 {
-        replica.done(Command::PutNode(up_to_date(id, 1)));
-    }
+
     replica.done(join("r", "a", 1));
-    let lost = |stint| Command::NodeLostIn {
+    let lost = |epoch: LivenessEpoch| Command::NodeLost {
         node: NodeId(1),
-        stint,
+        boot: epoch.boot,
+        returns: Some(epoch.returns),
         cause: LossCause::Unreachable,
-        taker: None,
+        successor: None,
     };
     let returns = |boot| Command::NodeReturns {
         node: NodeId(1),
         boot: BootId(boot),
     };
-    let first = stint(&replica, 1);
+    let first = epoch(&replica, 1);
     assert_eq!(replica.refused(returns(7)), Rejection::StaleEpoch);
     let (_, events) = replica.done(returns(1));
     assert_eq!(told(&events), ["node 1 changed"]);
-    let second = stint(&replica, 1);
+    let second = epoch(&replica, 1);
     assert!(second > first);
     assert_eq!(replica.refused(lost(first)), Rejection::StaleEpoch);
     assert_eq!(replica.participant("r", "a").home, NodeId(1));
 
     // Its record, said again, begins nothing.
-    replica.done(Command::PutNode(up_to_date(1, 1)));
-    assert_eq!(stint(&replica, 1), second);
+    replica.done(Command::PutNode(node(1, 1)));
+    assert_eq!(epoch(&replica, 1), second);
     replica.done(lost(second));
     assert_ne!(replica.participant("r", "a").home, NodeId(1));
     assert_eq!(replica.refused(returns(1)), Rejection::NodeNotFound);
 
     // Whoever was lost returns by its record.
-    replica.done(Command::PutNode(up_to_date(1, 1)));
-    assert!(stint(&replica, 1) > second);
+    replica.done(Command::PutNode(node(1, 1)));
+    assert!(epoch(&replica, 1) > second);
     assert_eq!(replica.refused(lost(second)), Rejection::StaleEpoch);
-    replica.done(Command::PutNode(up_to_date(1, 2)));
-    assert_eq!(stint(&replica, 1).returns, 0, "of another start");
+    replica.done(Command::PutNode(node(1, 2)));
+    assert_eq!(epoch(&replica, 1).returns, 0, "of another start");
 }
 
-#[test]
-fn stints_are_not_counted_before_every_node_knows_them() {
-    let mut replica = Replica::new();
-    replica.done(Command::PutNode(up_to_date(1, 1)));
-    replica.done(lost(1, 1));
-    let version = replica.state.nodes[&NodeId(1)].version.clone();
-    replica.done(Command::PutNode(up_to_date(1, 1)));
-    assert_eq!(replica.state.nodes[&NodeId(1)].version, version);
-    let lost = Command::NodeLostIn {
-        node: NodeId(1),
-        stint: stint(&replica, 1),
-        cause: LossCause::Crashed,
-        taker: Some(NodeId(2)),
-    };
-    assert!(matches!(
-        lost.clone().worded_for(4),
-        Command::NodeLostTo { .. }
-    ));
-    assert!(matches!(
-        lost.clone().worded_for(3),
-        Command::NodeLost { .. }
-    ));
-    assert_eq!(lost.clone().worded_for(5), lost);
-    let returns = Command::NodeReturns {
-        node: NodeId(1),
-        boot: BootId(1),
-    };
-    assert_eq!(returns.clone().worded_for(4), Command::Expire);
-    assert_eq!(returns.clone().worded_for(5), returns);
-}
-
-fn moving(id: u64, boot: u64, addresses: &[[u8; 4]]) -> Command {
-    let formats = crate::cluster::Formats { log: 4, mesh: 1 };
-    let record = Node {
-        version: formats.tell("0.1.0"),
+fn put_with_ips(id: u64, boot: u64, addresses: &[[u8; 4]]) -> Command {
+    Command::PutNode(Node {
+        floating_ips: addresses.iter().map(|ip| (*ip).into()).collect(),
         ..node(id, boot)
-    };
-    let addresses: Vec<std::net::IpAddr> = addresses.iter().map(|a| (*a).into()).collect();
-    Command::PutNode(record.with_moving_addresses(&addresses))
+    })
 }
 
 fn addresses(replica: &Replica, id: u64) -> Vec<std::net::IpAddr> {
     let node = replica.state.nodes.get(&NodeId(id)).expect("it is there");
-    node.moving_addresses()
+    node.floating_ips.clone()
 }
 
 #[test]
 fn where_the_address_moves_one_node_takes_everybody() {
     let mut replica = Replica::new();
     for id in 1..=3 {
-        replica.done(moving(id, 1, &[[10, 0, 0, id as u8]]));
+        replica.done(put_with_ips(id, 1, &[[10, 0, 0, id as u8]]));
     }
     for name in ["a", "b", "c", "d"] {
         replica.done(join("r", name, 1));
     }
-    let taker = replica.state.taker(NodeId(1)).expect("two others serve");
+    let successor = replica
+        .state
+        .floating_ip_successor(NodeId(1))
+        .expect("two others serve");
     let a = replica.participant("r", "a").clone();
-    assert_eq!(replica.state.successor(&a), Some(taker));
-    let lost_to = |node, taker| Command::NodeLostTo {
+    assert_eq!(replica.state.successor(&a), Some(successor));
+    let lost_to = |node, successor| Command::NodeLost {
         node: NodeId(node),
         boot: BootId(1),
+        returns: None,
         cause: LossCause::Crashed,
-        taker,
+        successor: Some(successor),
     };
-    let (_, events) = replica.done(lost_to(1, taker));
+    let (_, events) = replica.done(lost_to(1, successor));
     assert_eq!(
         told(&events)[..2],
-        ["node 1 changed".to_owned(), format!("node {taker} changed")]
+        [
+            "node 1 changed".to_owned(),
+            format!("node {successor} changed")
+        ]
     );
     for name in ["a", "b", "c", "d"] {
-        assert_eq!(replica.participant("r", name).home, taker);
+        assert_eq!(replica.participant("r", name).home, successor);
     }
-    let own: std::net::IpAddr = [10, 0, 0, taker.0 as u8].into();
+    let own: std::net::IpAddr = [10, 0, 0, successor.0 as u8].into();
     let first: std::net::IpAddr = [10, 0, 0, 1].into();
-    assert_eq!(addresses(&replica, taker.0), [own, first]);
+    assert_eq!(addresses(&replica, successor.0), [own, first]);
     assert!(addresses(&replica, 1).is_empty());
 
-    // The owner comes back: both name the address until the taker lets it go.
-    replica.done(moving(1, 1, &[[10, 0, 0, 1]]));
+    // The owner comes back: both name the address until the successor lets it go.
+    replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
     assert_eq!(addresses(&replica, 1), [first]);
     let release = |boot| Command::ReleaseAddresses {
-        node: taker,
+        node: successor,
         boot: BootId(boot),
         addresses: vec![first],
     };
     assert_eq!(replica.refused(release(7)), Rejection::StaleEpoch);
     replica.done(release(1));
-    assert_eq!(addresses(&replica, taker.0), [own]);
+    assert_eq!(addresses(&replica, successor.0), [own]);
     let (_, events) = replica.done(release(1));
     assert_eq!(told(&events), [""; 0]);
 
     // Who takes over has the addresses of whom it had taken over, too. Whoever cannot take them leaves
     // them to the standbys.
-    replica.done(lost_to(1, taker));
-    let last = replica.state.taker(taker).expect("one other serves");
-    replica.done(lost_to(taker.0, last));
+    replica.done(lost_to(1, successor));
+    let last = replica
+        .state
+        .floating_ip_successor(successor)
+        .expect("one other serves");
+    replica.done(lost_to(successor.0, last));
     assert_eq!(addresses(&replica, last.0).len(), 3);
     assert_eq!(replica.participant("r", "a").home, last);
-    replica.done(moving(taker.0, 1, &[]));
+    replica.done(put_with_ips(successor.0, 1, &[]));
     replica.done(lost_to(last.0, NodeId(9)));
-    assert_eq!(replica.participant("r", "a").home, taker);
+    assert_eq!(replica.participant("r", "a").home, successor);
     assert_eq!(
         addresses(&replica, last.0).len(),
         3,
@@ -225,11 +184,11 @@ fn where_the_address_moves_one_node_takes_everybody() {
 }
 
 #[test]
-fn an_address_moves_only_when_every_node_knows_how() {
+fn a_floating_ip_moves_only_to_a_node_that_has_one() {
     let mut replica = Replica::new();
-    replica.done(moving(1, 1, &[[10, 0, 0, 1]]));
+    replica.done(put_with_ips(1, 1, &[[10, 0, 0, 1]]));
     replica.done(join("r", "a", 1));
-    assert_eq!(replica.state.taker(NodeId(1)), None);
+    assert_eq!(replica.state.floating_ip_successor(NodeId(1)), None);
     let a = replica.participant("r", "a").clone();
     assert_eq!(replica.state.successor(&a), replica.state.standby(&a));
 }
@@ -292,20 +251,6 @@ fn a_removed_nodes_participants_move_unless_it_was_the_last() {
 }
 
 #[test]
-fn what_version_1_wrote_means_what_it_meant() {
-    let mut replica = Replica::new();
-    replica.done(join("r", "a", 1));
-    replica.done(join("r", "b", 2));
-    let (_, events) = replica.done(Command::NodeLostV1 {
-        node: NodeId(1),
-        boot: BootId(1),
-    });
-    assert_eq!(told(&events), ["a left: SignalClose"]);
-    let (_, events) = replica.done(Command::RemoveNodeV1 { node: NodeId(2) });
-    assert_eq!(told(&events), ["b left: ServerShutdown", "node 2 removed"]);
-}
-
-#[test]
 fn the_standby_serves_in_the_same_region() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
@@ -324,27 +269,27 @@ fn the_standby_serves_in_the_same_region() {
 
 #[test]
 fn five_nodes_keep_a_checkpoint_twice() {
-    let keepers = |nodes: u64| {
+    let standbys = |nodes: u64| {
         let (state, crowd) = crowd(nodes, 1, 7);
         let participant = &crowd[0];
-        let keepers: Vec<NodeId> = state.keepers(participant).collect();
-        assert_eq!(keepers.first().copied(), state.standby(participant));
-        assert!(!keepers.contains(&participant.home));
+        let standbys: Vec<NodeId> = state.standbys(participant).collect();
+        assert_eq!(standbys.first().copied(), state.standby(participant));
+        assert!(!standbys.contains(&participant.home));
         // Who follows when the standby is gone, too.
         let mut without = state.clone();
-        without.apply(&Entry {
+        without.apply(&LoggedCommand {
             at: UnixMillis(1),
             request: RequestId(u128::MAX),
-            command: lost(keepers[0].0, 1),
+            command: lost(standbys[0].0, 1),
             origin: None,
         });
         let next = without.standby(participant);
-        (keepers.len(), keepers.get(1).copied() == next)
+        (standbys.len(), standbys.get(1).copied() == next)
     };
-    assert_eq!(keepers(3), (1, false));
-    assert_eq!(keepers(4), (1, false));
-    assert_eq!(keepers(5), (2, true));
-    assert_eq!(keepers(7), (2, true));
+    assert_eq!(standbys(3), (1, false));
+    assert_eq!(standbys(4), (1, false));
+    assert_eq!(standbys(5), (2, true));
+    assert_eq!(standbys(7), (2, true));
 }
 
 /// A state with these nodes, and participants who are all at node 1.
@@ -393,7 +338,7 @@ proptest! {
             crowd.iter().map(|participant| state.standby(participant)).collect()
         };
         let before = standbys(&state);
-        state.apply(&Entry {
+        state.apply(&LoggedCommand {
             at: UnixMillis(1),
             request: RequestId(u128::MAX),
             command: lost(gone, 1),
@@ -404,7 +349,7 @@ proptest! {
             prop_assert_ne!(*without, Some(NodeId(gone)));
             prop_assert!(before == without || *before == Some(NodeId(gone)));
         }
-        state.apply(&Entry {
+        state.apply(&LoggedCommand {
             at: UnixMillis(2),
             request: RequestId(u128::MAX - 1),
             command: Command::PutNode(node(gone, 2)),

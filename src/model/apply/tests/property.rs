@@ -89,14 +89,16 @@ fn of_participants() -> impl Strategy<Value = Command> {
                 sid,
                 reason: LeaveReason::ClientInitiated,
                 revoke_before: revoke.map(UnixMillis),
+                epoch: None
             }
         ),
-        (who(), sids(), 0u64..12).prop_map(|((room, identity), sid, epoch)| Command::Depart {
+        (who(), sids(), 0u64..12).prop_map(|((room, identity), sid, epoch)| Command::Leave {
             room,
             identity,
-            sid,
-            epoch: Epoch(epoch),
+            sid: Some(sid),
+            epoch: Some(Epoch(epoch)),
             reason: LeaveReason::MediaFailure,
+            revoke_before: None
         }),
         (who(), prop::option::of(permissions()), "[ab]{0,1}").prop_map(
             |((room, identity), permission, text)| Command::UpdateParticipant {
@@ -205,26 +207,21 @@ fn of_nodes_and_rooms() -> impl Strategy<Value = Command> {
         2 => (homes(), boot()).prop_map(|(id, boot)| Command::PutNode(node(id.0, boot.0))),
         1 => (homes(), states()).prop_map(|(node, state)| Command::SetNodeState { node, state }),
         1 => homes().prop_map(|node| Command::RemoveNode { node }),
-        1 => homes().prop_map(|node| Command::RemoveNodeV1 { node }),
-        1 => (homes(), boot()).prop_map(|(node, boot)| Command::NodeLostV1 { node, boot }),
-        3 => (homes(), boot(), causes()).prop_map(|(node, boot, cause)| Command::NodeLost {
-            node,
-            boot,
-            cause
-        }),
+        3 => (homes(), boot(), causes()).prop_map(|(node, boot, cause)| Command::node_lost(node, boot, cause)),
         1 => (homes(), boot()).prop_map(|(id, boot)| {
             let address = [10, 0, 0, id.0 as u8].into();
-            Command::PutNode(node(id.0, boot.0).with_moving_addresses(&[address]))
+            Command::PutNode(Node { floating_ips: vec![address], ..node(id.0, boot.0) })
         }),
-        2 => (homes(), boot(), causes(), homes()).prop_map(|(node, boot, cause, taker)| {
-            Command::NodeLostTo { node, boot, cause, taker }
+        2 => (homes(), boot(), causes(), homes()).prop_map(|(node, boot, cause, successor)| {
+            Command::NodeLost { node, boot, returns: None, cause, successor: Some(successor) }
         }),
         2 => (homes(), boot(), 0u32..3, causes(), prop::option::of(homes())).prop_map(
-            |(node, boot, returns, cause, taker)| Command::NodeLostIn {
+            |(node, boot, returns, cause, successor)| Command::NodeLost {
                 node,
-                stint: Stint { boot, returns },
+                boot,
+                returns: Some(returns),
                 cause,
-                taker,
+                successor,
             }
         ),
         2 => (homes(), boot()).prop_map(|(node, boot)| Command::NodeReturns { node, boot }),
@@ -234,14 +231,11 @@ fn of_nodes_and_rooms() -> impl Strategy<Value = Command> {
             addresses: vec![[10, 0, 0, of.0 as u8].into()],
         }),
         1 => rooms().prop_map(|room| Command::CreateRoom(create(room.as_str()))),
-        1 => (rooms(), 0u64..3, 0u64..3).prop_map(|(room, empty, left)| Command::PutRoom {
-            create: create(room.as_str()),
-            options: RoomOptions {
+        1 => (rooms(), 0u64..3, 0u64..3).prop_map(|(room, empty, left)| Command::PutRoom { create: create(room.as_str()), options: RoomOptions {
                 empty_timeout_ms: empty * 10_000,
                 departure_timeout_ms: left * 10_000,
                 ..RoomOptions::default()
-            },
-        }),
+            }, setup: None }),
         1 => rooms().prop_map(|room| Command::DeleteRoom { room }),
         1 => (rooms(), "[ab]{0,1}")
             .prop_map(|(room, metadata)| Command::SetRoomMetadata { room, metadata }),
@@ -263,15 +257,15 @@ pub(super) fn commands() -> impl Strategy<Value = Command> {
 
 /// Commands with the milliseconds since the one before, and whether the request id of an earlier
 /// one is used again.
-fn entries() -> impl Strategy<Value = Vec<Entry>> {
+fn entries() -> impl Strategy<Value = Vec<LoggedCommand>> {
     let step = (commands(), 0u64..15_000, 0u8..12);
     prop::collection::vec(step, 1..120).prop_map(|steps| {
         let mut at = 1_000;
-        let mut entries: Vec<Entry> = Vec::new();
+        let mut entries: Vec<LoggedCommand> = Vec::new();
         for (index, (command, pause, again)) in steps.into_iter().enumerate() {
             at += pause;
             let earlier = entries.len().checked_sub(1 + usize::from(again));
-            let mut entry = Entry {
+            let mut entry = LoggedCommand {
                 at: UnixMillis(at),
                 request: RequestId(index as u128),
                 command,
@@ -335,7 +329,7 @@ fn check_invariants(state: &State) {
 /// Versions of one incarnation of a room only grow, and rooms differ exactly if their versions do.
 /// Every change has an event, except a subscription permission that concerns nobody present, and data that
 /// others ask for.
-fn check_versions(before: &State, after: &State, entry: &Entry, applied: &Applied) {
+fn check_versions(before: &State, after: &State, entry: &LoggedCommand, applied: &Applied) {
     let told: BTreeSet<&RoomName> = applied
         .events
         .iter()
@@ -377,17 +371,26 @@ fn present(state: &State) -> BTreeMap<(RoomName, Identity), (ParticipantSid, Vec
 
 /// Nobody leaves because a node is lost, starts again or is removed while others can take over; who
 /// moved has a higher epoch, and where another node serves, nobody stays behind.
-fn check_takeover(before: &State, after: &State, entry: &Entry) {
+fn check_takeover(before: &State, after: &State, entry: &LoggedCommand) {
     let mut named = None;
     let node = match &entry.command {
-        Command::NodeLost { node, .. } | Command::RemoveNode { node } => *node,
-        Command::NodeLostTo { node, taker, .. } => {
+        Command::NodeLost {
+            node,
+            successor: None,
+            ..
+        }
+        | Command::RemoveNode { node } => *node,
+        Command::NodeLost {
+            node,
+            successor: Some(successor),
+            ..
+        } => {
             let serves = |other: &Arc<Node>| other.state == NodeState::Serving && other.id != *node;
             named = before
                 .nodes
-                .get(taker)
-                .filter(|taker| serves(taker))
-                .map(|taker| taker.id);
+                .get(successor)
+                .filter(|successor| serves(successor))
+                .map(|successor| successor.id);
             *node
         }
         Command::PutNode(node) => node.id,

@@ -156,11 +156,7 @@ fn a_room_of_3000_is_filled_and_emptied() {
     for number in 0..1000 {
         replica.done(leave("r", &number.to_string()));
     }
-    replica.done(Command::NodeLost {
-        node: NodeId(2),
-        boot: BootId(1),
-        cause: LossCause::Crashed,
-    });
+    replica.done(Command::node_lost(NodeId(2), BootId(1), LossCause::Crashed));
     assert_eq!(
         replica.room("r").routes,
         placement::routes(replica.room("r"))

@@ -11,12 +11,7 @@ impl Replica {
     /// With workers `w1` and `w2` at those nodes, participant `a` in room `r`, and a job that `w1` is offered.
     fn with_job() -> Self {
         let mut replica = Self::new();
-        for id in 1..=3 {
-            replica.done(Command::PutNode(Node {
-                version: "0.1.0+log8".to_owned(),
-                ..node(id, 1)
-            }));
-        }
+
         replica.all([
             add_worker("w1", &node(1, 1)),
             add_worker("w2", &node(2, 1)),
@@ -89,11 +84,7 @@ fn a_job_runs_again_only_when_its_worker_and_its_agent_are_gone() {
 #[test]
 fn a_worker_keeps_its_job_when_its_node_is_lost() {
     let mut replica = Replica::with_agent();
-    replica.done(Command::NodeLost {
-        node: NodeId(1),
-        boot: BootId(1),
-        cause: LossCause::Crashed,
-    });
+    replica.done(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));
     assert_eq!(replica.job().phase, JobPhase::Detached("w1".into()));
     replica.done(add_worker("again", &node(3, 1)));
     replica.say("again", JobUpdate::Running);

@@ -214,6 +214,7 @@ impl AdminService {
             sid: None,
             reason: LeaveReason::ParticipantRemoved,
             revoke_before: request.revoke_tokens.then(|| self.next_second()),
+            epoch: None,
         };
         let removed = self.propose(leave).await;
         let reply = removed.map_err(|error| error::of_proposal(&error))?;

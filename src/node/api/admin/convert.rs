@@ -64,7 +64,7 @@ pub(super) fn node(node: &Node, state: &State) -> proto::Node {
             .map(ToString::to_string)
             .collect(),
         capacity: node.capacity,
-        version: node.version.clone(),
+        version: node.formats.label(&node.version),
         participants,
         rooms,
     }

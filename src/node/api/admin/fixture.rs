@@ -105,11 +105,7 @@ impl Port {
     /// Node 1 crashes: `a` moves to node 2, and the record of takeovers has it.
     pub async fn lose_node_1(&self) {
         let before = self.group.state();
-        let lost = Command::NodeLost {
-            node: NodeId(1),
-            boot: node(1).boot,
-            cause: LossCause::Crashed,
-        };
+        let lost = Command::node_lost(NodeId(1), node(1).boot, LossCause::Crashed);
         let mut feed = self.group.feed();
         propose(&self.group, lost).await;
         let change = feed.next().await.expect("the change follows");

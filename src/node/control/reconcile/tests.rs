@@ -1,9 +1,9 @@
 //! A log is applied, and three nodes' reconcilers follow it.
 
 use flotilla_model::cluster::Node;
-use flotilla_model::command::{Command as Change, Entry};
+use flotilla_model::command::{Command as Change, LoggedCommand};
 use flotilla_model::fixture;
-use flotilla_model::id::{RequestId, UnixMillis};
+use flotilla_model::id::{Identity, RequestId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 
 use super::*;
@@ -46,7 +46,7 @@ impl Log {
 
     fn apply(&mut self, command: Change) -> Vec<String> {
         self.request += 1;
-        let entry = Entry {
+        let entry = LoggedCommand {
             at: UnixMillis(1_000_000),
             request: RequestId(self.request),
             command,
@@ -163,7 +163,7 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
     log.join("bob", 1);
     let moved = |log: &mut Log, epoch: u64, home: u64| {
         log.request += 1;
-        let entry = Entry {
+        let entry = LoggedCommand {
             at: UnixMillis(1_000_000),
             request: RequestId(log.request),
             command: Change::Rehome {
@@ -183,7 +183,7 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
     };
     let epoch = |log: &Log| {
         let room = &log.state.rooms[&RoomName::from("r")];
-        room.participants[&"bob".into()].epoch.0
+        room.participants[&Identity::from("bob")].epoch.0
     };
     let away = epoch(&log);
     let orders = moved(&mut log, away, 3);
@@ -197,7 +197,7 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
     assert!(log.reconciler.is_wanted_again(&orders[0], &log.state));
     // Nothing is left of a track that ended.
     log.request += 1;
-    let entry = Entry {
+    let entry = LoggedCommand {
         at: UnixMillis(1_000_000),
         request: RequestId(log.request),
         command: Change::Leave {
@@ -206,6 +206,7 @@ fn only_what_is_still_there_may_end_later_and_not_if_it_is_wanted_again() {
             sid: None,
             reason: LeaveReason::ClientInitiated,
             revoke_before: None,
+            epoch: None,
         },
         origin: None,
     };

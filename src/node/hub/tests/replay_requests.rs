@@ -88,11 +88,11 @@ async fn others_answer_in_the_place_of_a_node_that_is_lost_or_has_restarted() {
         let gone = if restarts {
             world.start(1, 9)
         } else {
-            world.apply(Command::NodeLost {
-                node: NodeId(1),
-                boot: BootId(1),
-                cause: LossCause::Unreachable,
-            })
+            world.apply(Command::node_lost(
+                NodeId(1),
+                BootId(1),
+                LossCause::Unreachable,
+            ))
         };
         two.pass_on(now, WALL, &gone);
         three.pass_on(now, WALL, &gone);
@@ -111,11 +111,11 @@ async fn a_late_message_of_a_lost_node_reaches_a_session_that_has_just_moved_her
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("cleo", 2)]);
     say(&mut one, now, message("anna", 1, &[]));
-    let lost = world.apply(Command::NodeLost {
-        node: NodeId(1),
-        boot: BootId(1),
-        cause: LossCause::Unreachable,
-    });
+    let lost = world.apply(Command::node_lost(
+        NodeId(1),
+        BootId(1),
+        LossCause::Unreachable,
+    ));
     two.pass_on(now, WALL, &lost);
     let mut ben = adopt_ben(&mut two);
     ben_moves(&mut world, now, 2, [&mut two, &mut three]);

@@ -41,11 +41,7 @@ async fn a_room_on_one_node_has_a_keeper() {
     let held = kept.claim_reply(now, &"r".into(), &"PA_anna".into());
     let numbers = (held.in_room, held.last_sequence, held.reached);
     assert_eq!(numbers, (false, 0, 2), "it has nobody to pass it on to");
-    let change = world.apply(Command::NodeLost {
-        node: NodeId(1),
-        boot: BootId(1),
-        cause: LossCause::Crashed,
-    });
+    let change = world.apply(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));
     kept.pass_on(now, WALL, &change);
     let home = world.participant(other).home;
     world.request_replay(&mut kept, now, other, 1);
@@ -126,11 +122,11 @@ async fn a_room_that_loses_its_other_home_has_a_keeper() {
     rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     data_sent(&mut rooms);
     let lost = world.state.successor(world.participant("bert"));
-    let change = world.apply(Command::NodeLost {
-        node: NodeId(other),
-        boot: BootId(other),
-        cause: LossCause::Crashed,
-    });
+    let change = world.apply(Command::node_lost(
+        NodeId(other),
+        BootId(other),
+        LossCause::Crashed,
+    ));
     rooms.pass_on(now, WALL, &change);
     if lost != Some(NodeId(1)) {
         world.request_replay(&mut rooms, now, "bert", other);

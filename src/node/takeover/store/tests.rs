@@ -96,7 +96,7 @@ fn a_checkpoint_that_arrives_after_the_departure_expires() {
 #[test]
 fn a_checkpoint_expires_except_on_the_home_and_the_standby() {
     let (now, world) = (Instant::now(), world());
-    let standby = world.state.keepers(participant(&world)).next();
+    let standby = world.state.standbys(participant(&world)).next();
     for id in [1, 2, 3].map(NodeId) {
         let store = Store::new(id);
         let parts = checkpoint(participant(&world).epoch.0, "keys", "");

@@ -662,6 +662,7 @@ fn origin_check_rejects_commands_from_the_previous_home() {
         sid: Some(session.sid().clone()),
         reason: LeaveReason::ClientInitiated,
         revoke_before: None,
+        epoch: None,
     };
     let (here, origin) = (world.state.clone(), session.origin());
     let comes_late = |command, state: &State| state.check_origin(&origin, command).is_err();

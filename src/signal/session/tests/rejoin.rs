@@ -1,7 +1,6 @@
 //! Tests of joins that reuse the sid of a session whose node was lost.
 
-use flotilla_model::cluster::{Formats, LossCause, Node};
-use flotilla_model::encoding::VERSION;
+use flotilla_model::cluster::LossCause;
 use flotilla_model::fixture;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_model::limit::ACTIVATION_MS;
@@ -20,15 +19,7 @@ const CONNECTED: media::Event = media::Event::Connected {
 fn call() -> (World, usize) {
     let mut world = World::new();
     for id in [1, 2] {
-        let version = Formats {
-            log: VERSION,
-            mesh: 1,
-        }
-        .tell("0.1.0");
-        world.command(Command::PutNode(Node {
-            version,
-            ..fixture::node(id)
-        }));
+        world.command(Command::PutNode(fixture::node(id)));
     }
     let seat = world.enter("alice");
     world.media(seat, CONNECTED);
@@ -138,11 +129,7 @@ fn takeover_after_a_rejoin_requests_data_retransmission() {
 fn resume_concurrent_with_node_loss_clears_awaits_client() {
     let (mut world, _) = call();
     let next = world.begin_adopt("alice", parameters(true));
-    world.command(Command::NodeLost {
-        node: NodeId(1),
-        boot: BootId(1),
-        cause: LossCause::Crashed,
-    });
+    world.command(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));
     assert!(alice(&world).presence.awaits_client);
     let claimed = Claimed {
         snapshot: None,

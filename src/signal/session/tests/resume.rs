@@ -3,7 +3,7 @@
 use super::*;
 use crate::connect::Reconnect;
 use flotilla_model::command::Rehome;
-use flotilla_model::id::NodeId;
+use flotilla_model::id::{Identity, NodeId};
 
 fn reconnect(world: &World, seat: usize) -> Reconnect {
     Reconnect {
@@ -310,7 +310,7 @@ fn resume_resends_a_lost_track_published_response() {
 fn engine_restart_resumes_the_session_without_a_leave() {
     let mut world = World::new();
     let (alice, bob) = (world.enter("alice"), world.enter("bob"));
-    let before = world.room().participants[&"alice".into()].clone();
+    let before = world.room().participants[&Identity::from("alice")].clone();
     world.seats[bob].take();
     world.media(alice, media::Event::Restarted);
     let told = leave(&world, alice).expect("asked to resume");
@@ -323,7 +323,7 @@ fn engine_restart_resumes_the_session_without_a_leave() {
     let again = world.adopt("alice", parameters(true));
     let replies = world.seats[again].take();
     assert!(matches!(replies.first(), Some(Message::Reconnect(_))));
-    let after = &world.room().participants[&"alice".into()];
+    let after = &world.room().participants[&Identity::from("alice")];
     assert_eq!(after.sid, before.sid);
     assert!(after.epoch > before.epoch);
     let seen = world.seats[bob].take();

@@ -1,7 +1,7 @@
 //! Tests of subscription requests, permissions and layer selection.
 
 use super::*;
-use flotilla_model::id::ParticipantSid;
+use flotilla_model::id::{Identity, ParticipantSid, RoomName};
 
 fn subscription(track: &TrackSid, subscribe: bool) -> Asked {
     Asked::Subscription(proto::UpdateSubscription {
@@ -188,8 +188,15 @@ fn subscription_permission_size_is_limited() {
     let sids = vec![track.to_string(), "TR_unknown".to_owned()];
     ask(&mut world, vec![only("bob".to_owned(), sids)]);
     let allowed = |world: &World| {
-        let room = world.state.rooms.get(&"room".into()).expect("there");
-        let alice = room.participants.get(&"alice".into()).expect("there");
+        let room = world
+            .state
+            .rooms
+            .get(&RoomName::from("room"))
+            .expect("there");
+        let alice = room
+            .participants
+            .get(&Identity::from("alice"))
+            .expect("there");
         alice.subscription_permission.allowed.clone()
     };
     let known = allowed(&world);

@@ -1,6 +1,7 @@
 //! What operators have the cluster do.
 
 use flotilla_model::command::Rejection;
+use flotilla_model::id::RoomName;
 use flotilla_raft::ProposeError;
 use tonic::Code;
 
@@ -79,7 +80,7 @@ async fn removes_nodes_but_not_the_one_that_is_asked() {
     let removed = removed.expect("is removed").into_inner();
     assert_eq!((removed.was_member, removed.was_registered), (false, true));
     let state = port.group.state();
-    let room = &state.rooms[&"call".into()];
+    let room = &state.rooms[&RoomName::from("call")];
     assert_eq!(room.participants.len(), 2, "whom it served is taken over");
     assert_eq!(room.homes.get(&NodeId(1)), Some(&2));
 

@@ -1,0 +1,189 @@
+//! Moves to another room, and forwarded participants.
+//!
+//! A forwarded participant is a copy that each region makes from the original's record. It has the
+//! original's track sids, so the nodes relay each track once for all rooms.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{Context, State, done};
+use crate::command::{CreateRoom, Rejection, Reply};
+use crate::event::RoomEvent;
+use crate::id::{Epoch, Identity, ParticipantSid, RoomName};
+use crate::limit;
+use crate::participant::{FORWARDED_HOME, LeaveReason, Participant, Presence};
+use crate::permission::Permission;
+
+/// `livekit.ParticipantInfo.KindDetail.FORWARDED`.
+const KIND_DETAIL_FORWARDED: i32 = 1;
+
+impl State {
+    pub(super) fn move_participant(
+        &mut self,
+        context: &mut Context<'_>,
+        (room, identity): (&RoomName, &Identity),
+        destination: &CreateRoom,
+    ) -> Result<Reply, Rejection> {
+        let participant = Arc::clone(self.present(room, identity)?.1);
+        self.open_destination(context, (room, &participant), destination)?;
+        let to = (
+            destination.name.clone(),
+            self.room(&destination.name)?.sid.clone(),
+        );
+        Ok(self.update_and_notify(context, (room, identity), |one| {
+            one.moves_to = Some(Box::new(to))
+        }))
+    }
+
+    pub(super) fn forward_participant(
+        &mut self,
+        context: &mut Context<'_>,
+        (room, identity): (&RoomName, &Identity),
+        destination: &CreateRoom,
+        sid: &ParticipantSid,
+    ) -> Result<Reply, Rejection> {
+        let participant = Arc::clone(self.present(room, identity)?.1);
+        let mut forwards = participant.forwards.clone();
+        if !forwards.contains_key(&destination.name) {
+            limit::check(
+                "rooms to forward to",
+                forwards.len() + 1,
+                limit::FORWARDS_MAX,
+            )?;
+            self.open_destination(context, (room, &participant), destination)?;
+            forwards.insert(destination.name.clone(), sid.clone());
+        }
+        Ok(self.update_and_notify(context, (room, identity), |one| one.forwards = forwards))
+    }
+
+    /// Changes fields that other participants do not see, and notifies the participant's own session.
+    fn update_and_notify(
+        &mut self,
+        context: &mut Context<'_>,
+        (room, identity): (&RoomName, &Identity),
+        change: impl FnOnce(&mut Participant),
+    ) -> Reply {
+        let mut edit = self.edit(room, context.at);
+        edit.participant_unseen(identity, change);
+        edit.push(RoomEvent::SubscriptionsChanged {
+            identity: identity.clone(),
+        });
+        done(edit.finish(context))
+    }
+
+    fn open_destination(
+        &mut self,
+        context: &mut Context<'_>,
+        (from, one): (&RoomName, &Participant),
+        create: &CreateRoom,
+    ) -> Result<(), Rejection> {
+        if let Some(room) = self.rooms.get(&create.name) {
+            match room.participants.get(&one.identity) {
+                // A move replaces the participant's own copy.
+                Some(present) if present.forwarded_from.as_ref() == Some(from) => {}
+                Some(_) => return Err(Rejection::ParticipantExists),
+                None if one.takes_place() && !room.has_place(None) => {
+                    return Err(Rejection::RoomFull);
+                }
+                None => limit::check(
+                    "participants",
+                    room.participants.len() + 1,
+                    limit::PARTICIPANTS_MAX,
+                )?,
+            }
+        }
+        self.create_room(context, create).map(drop)
+    }
+
+    /// After a command was carried out: copies follow their originals, and a removed copy ends its forward.
+    pub(super) fn follow_forwards(&mut self, context: &mut Context<'_>) {
+        let (copies, originals): (Vec<_>, Vec<_>) = std::mem::take(&mut context.forwarded)
+            .into_iter()
+            .partition(|(_, one)| one.is_forwarded());
+        for (to, copy) in copies {
+            if let Some(from) = &copy.forwarded_from
+                && self.session(&to, &copy.identity, &copy.sid).is_err()
+                && self
+                    .original(from, (&to, &copy.identity, &copy.sid))
+                    .is_some_and(|one| one.presence.imported_from.is_none())
+            {
+                let mut edit = self.edit(from, context.at);
+                edit.participant_unseen(&copy.identity, |one| _ = one.forwards.remove(&to));
+                edit.finish(context);
+            }
+        }
+        for (from, one) in originals {
+            for (to, sid) in &one.forwards {
+                self.follow_original(context, &from, (to, &one.identity, sid));
+            }
+        }
+    }
+
+    fn original(&self, from: &RoomName, (to, identity, sid): CopyName<'_>) -> Option<&Participant> {
+        let (_, one) = self.present(from, identity).ok()?;
+        (one.forwards.get(to) == Some(sid)).then_some(one)
+    }
+
+    fn follow_original(
+        &mut self,
+        context: &mut Context<'_>,
+        from: &RoomName,
+        name @ (to, identity, sid): CopyName<'_>,
+    ) {
+        let wanted = self
+            .original(from, name)
+            .map(|original| copy_of(original, from, sid));
+        let Some(room) = self.rooms.get(to) else {
+            return;
+        };
+        match (room.participants.get(identity).cloned(), wanted) {
+            (Some(present), _) if present.sid != *sid => {}
+            (Some(_), None) => self.remove_participant(context, to, identity, LeaveReason::Unknown),
+            (Some(present), Some(copy)) if *present != copy => {
+                let mut edit = self.edit(to, context.at);
+                edit.replace(&present, copy);
+                edit.finish(context);
+            }
+            (None, Some(copy)) if !self.is_buried(to, &copy, copy.epoch.term()) => {
+                let mut edit = self.edit(to, context.at);
+                let added = edit.add(copy);
+                edit.replace_tracks(None, &added);
+                edit.finish(context);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Room, identity and sid of a forwarded participant.
+type CopyName<'a> = (&'a RoomName, &'a Identity, &'a ParticipantSid);
+
+fn copy_of(original: &Participant, from: &RoomName, sid: &ParticipantSid) -> Participant {
+    let mut copy = Participant {
+        sid: sid.clone(),
+        home: FORWARDED_HOME,
+        epoch: Epoch(0),
+        activate_by: None,
+        permission: Permission {
+            can_subscribe: false,
+            ..original.permission.clone()
+        },
+        data_blobs: BTreeMap::new(),
+        presence: Presence {
+            imported_from: original.presence.imported_from.clone(),
+            ..Presence::default()
+        },
+        data_tracks: BTreeMap::new(),
+        data_subscriptions: BTreeMap::new(),
+        wants_all_data: false,
+        last_data_handle: 0,
+        job: None,
+        moves_to: None,
+        forwards: BTreeMap::new(),
+        forwarded_from: Some(from.clone()),
+        ..original.clone()
+    };
+    copy.subscriptions.explicit.clear();
+    copy.kind_details.push(KIND_DETAIL_FORWARDED);
+    copy
+}
