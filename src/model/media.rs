@@ -32,7 +32,6 @@ pub struct Quirks {
 
 /// What a subscriber wants of a track.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
-#[cbor(map)]
 pub struct Settings {
     /// Wants packets at all.
     #[n(0)]

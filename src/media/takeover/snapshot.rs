@@ -20,7 +20,6 @@ pub use transport::TransportSnapshot;
 
 /// The state of one peer connection. It contains keys, so it must be sealed before it is sent.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-#[cbor(map)]
 pub struct ConnectionSnapshot {
     /// DTLS, SRTP and SCTP state. This is enough for a takeover with an ICE restart.
     #[n(0)]
@@ -35,7 +34,6 @@ pub struct ConnectionSnapshot {
 
 /// The last completed SDP exchange of a connection.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-#[cbor(map)]
 pub struct Descriptions {
     /// The SDP offer.
     #[n(0)]

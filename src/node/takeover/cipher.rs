@@ -132,9 +132,9 @@ mod tests {
     #[test]
     fn an_unknown_field_of_a_session_snapshot_is_skipped() {
         let mut newer = encode(&SessionSnapshot::default());
-        // The CBOR map gains field 23 with the value 1.
+        // The CBOR array gains a field with the value 1.
         newer[0] += 1;
-        newer.extend([23, 1]);
+        newer.push(1);
         assert_eq!(decode(&newer), Ok(SessionSnapshot::default()));
     }
 }

@@ -47,7 +47,6 @@ struct Told {
 
 /// `UpdateTrackSettings` of a track.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
-#[cbor(map)]
 pub(super) struct Wish {
     #[n(0)]
     enabled: bool,

@@ -18,7 +18,6 @@ const EPOCH: u16 = 1;
 /// The state needed to restore a DTLS session. It holds the master secret, so it must be encrypted
 /// before it is stored or sent.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-#[cbor(map)]
 pub struct DtlsSnapshot {
     /// IANA's number.
     #[n(0)]

@@ -29,7 +29,6 @@ pub const SENT_MAX: u32 = 1 << 12;
 
 /// A client's path, its ICE credentials, and the position of each stream that it receives.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-#[cbor(map)]
 pub struct PathSnapshot {
     /// Our user fragments and passwords, newest first.
     #[n(0)]
@@ -53,7 +52,6 @@ pub struct PathSnapshot {
 
 /// One subscription as its client knows it.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-#[cbor(map)]
 pub struct SentStream {
     /// Track.
     #[n(0)]

@@ -8,14 +8,9 @@ use crate::command::Settings;
 use crate::path::PathKind;
 use crate::peer::dtls::Fingerprint;
 
-/// A CBOR map of encoded values, numbered from 0.
-fn map(values: &[&[u8]]) -> Vec<u8> {
-    let mut bytes = vec![0xa0 + values.len() as u8];
-    for (number, value) in (0..).zip(values) {
-        bytes.push(number);
-        bytes.extend(*value);
-    }
-    bytes
+/// A CBOR array of encoded fields. The position of a field is its number.
+fn record(fields: &[&[u8]]) -> Vec<u8> {
+    [vec![0x80 + fields.len() as u8], fields.concat()].concat()
 }
 
 /// A CBOR byte string of at least 24 equal bytes.
@@ -23,6 +18,7 @@ fn repeated(byte: u8, len: u8) -> Vec<u8> {
     [vec![0x58, len], vec![byte; len.into()]].concat()
 }
 
+const NULL: &[u8] = &[0xf6];
 const FALSE: &[u8] = &[0xf4];
 const TRUE: &[u8] = &[0xf5];
 const NUMBER_300: &[u8] = &[0x19, 0x01, 0x2c];
@@ -30,7 +26,7 @@ const NUMBER_300: &[u8] = &[0x19, 0x01, 0x2c];
 fn encoded_transport(association: Option<&[u8]>) -> Vec<u8> {
     let (random, secret, client) = (repeated(1, 32), repeated(1, 48), repeated(2, 32));
     let suite = [0x19, 0xc0, 0x2b];
-    let dtls = map(&[
+    let dtls = record(&[
         &suite,
         &[7],
         &random,
@@ -44,7 +40,7 @@ fn encoded_transport(association: Option<&[u8]>) -> Vec<u8> {
     let (sent, received) = ([0x82, 7, 0x18, 128], [0x81, 0x82, 9, 0x1a, 0, 1, 0, 0]);
     let mut values: Vec<&[u8]> = vec![&dtls, &shown, &sent, &[5], &received, &[0x80]];
     values.extend(association);
-    map(&values)
+    record(&values)
 }
 
 fn snapshot() -> ConnectionSnapshot {
@@ -99,7 +95,7 @@ fn the_transport_encoding_is_stable() {
 fn the_association_encoding_is_stable_and_needs_a_tag() {
     let with_tag = |tag| {
         let (counts, streams) = ([0x82, 3, 4], [0x81, 0x82, 9, 10]);
-        let state = map(&[
+        let state = record(&[
             &[tag],
             &[2],
             TRUE,
@@ -117,13 +113,13 @@ fn the_association_encoding_is_stable_and_needs_a_tag() {
     let state = transport.fields().sctp.as_ref().expect("an association");
     assert_eq!((state.next_ssn(9), state.pending_skips), (10, 3));
     assert_eq!(encode(&transport), with_tag(1));
-    assert_malformed(&map(&[&with_tag(0)]));
+    assert_malformed(&record(&[&with_tag(0)]));
 }
 
 #[test]
 fn the_connection_encoding_is_stable() {
-    let settings = map(&[TRUE, &[0x82, 2, 0x80], &[0]]);
-    let stream = map(&[
+    let settings = record(&[TRUE, &[0x82, 2, 0x80], &[0]]);
+    let stream = record(&[
         b"\x64TR_1",
         &[7],
         &[8],
@@ -135,7 +131,7 @@ fn the_connection_encoding_is_stable() {
         &[12],
         &settings,
     ]);
-    let path = map(&[
+    let path = record(&[
         b"\x81\x82\x62us\x66secret",
         b"\x64them",
         &[0x82, 0, 0x82, 0x44, 192, 0, 2, 7, 0x19, 0x01, 0x2c],
@@ -143,7 +139,11 @@ fn the_connection_encoding_is_stable() {
         &[vec![0x81], stream].concat(),
         &[0x82, 0, 0x44, 192, 0, 2, 1],
     ]);
-    let expected = map(&[&encoded_transport(None), &path, &map(&[b"\x61o", b"\x61a"])]);
+    let expected = record(&[
+        &encoded_transport(None),
+        &path,
+        &record(&[b"\x61o", b"\x61a"]),
+    ]);
     assert_eq!(encode(&snapshot()), expected);
     assert_eq!(decode(&expected), Ok(snapshot()));
     let path = snapshot().path.expect("a path");
@@ -157,17 +157,17 @@ fn the_connection_encoding_is_stable() {
 
 #[test]
 fn unknown_fields_are_skipped_and_optional_parts_may_be_absent() {
-    let with_new_field = |mut map: Vec<u8>| {
-        map[0] += 1;
-        map.extend(b"\x17\x82\x63new\x01");
-        map
+    let with_new_field = |mut record: Vec<u8>| {
+        record[0] += 1;
+        record.extend(b"\x82\x63new\x01");
+        record
     };
-    let transport = with_new_field(encoded_transport(None));
+    let transport = with_new_field(encoded_transport(Some(NULL)));
     let path = with_new_field(encode(&snapshot().path));
     let descriptions = with_new_field(encode(&snapshot().descriptions));
-    let newer = with_new_field(map(&[&transport, &path, &descriptions]));
+    let newer = with_new_field(record(&[&transport, &path, &descriptions]));
     assert_eq!(decode(&newer), Ok(snapshot()));
-    let minimal: ConnectionSnapshot = decode(&map(&[&transport])).expect("decodes");
+    let minimal: ConnectionSnapshot = decode(&record(&[&transport])).expect("decodes");
     assert_eq!((minimal.path, minimal.descriptions), (None, None));
 }
 
@@ -190,7 +190,7 @@ fn transport_values_out_of_range_are_refused() {
     for change in changes {
         let mut fields = snapshot().transport.fields().clone();
         change(&mut fields);
-        assert_malformed(&map(&[&encode(&fields)]));
+        assert_malformed(&record(&[&encode(&fields)]));
     }
 }
 

@@ -19,7 +19,6 @@ pub struct TransportSnapshot(Fields);
 
 /// The fields of a snapshot, before validation.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-#[cbor(map)]
 pub(crate) struct Fields {
     /// The DTLS session.
     #[n(0)]

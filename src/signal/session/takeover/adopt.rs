@@ -55,7 +55,6 @@ pub struct Adopting {
 
 /// The unreplicated session state that a new home needs after a takeover.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
-#[cbor(map)]
 pub struct SessionSnapshot {
     /// The client's requested settings per subscribed track.
     #[n(0)]

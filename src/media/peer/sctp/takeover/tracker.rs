@@ -27,7 +27,6 @@ const FORWARD_TSN_SUPPORTED: u16 = 0xc000;
 
 /// An established association.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-#[cbor(map)]
 pub(crate) struct AssociationState {
     /// Tag of the packets that the client sends.
     #[n(0)]
@@ -57,8 +56,12 @@ pub(crate) struct AssociationState {
     #[n(8)]
     pub(crate) streams: Vec<(u16, u16)>,
     /// Number of consecutive homes that sent a skip which the client has not acknowledged.
-    #[n(9)]
+    #[cbor(n(9), default, skip_if = "is_zero")]
     pub(crate) pending_skips: u16,
+}
+
+const fn is_zero(count: &u16) -> bool {
+    *count == 0
 }
 
 impl AssociationState {
