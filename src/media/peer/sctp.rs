@@ -1,11 +1,10 @@
-//! Data channels: rtc-sctp carries the messages, rtc-datachannel's DCEP names the channels.
+//! Data channels (RFC 8831, RFC 8832, RFC 9260), built on rtc-sctp and rtc-datachannel's DCEP.
 //!
-//! The transport feeds decrypted packets and encrypts what is polled. The client opens the
-//! association, unless it has one with another node already, which is continued (`takeover::restore`)
-//! or, if that cannot be, begun anew (`restart`); who opens the channels is the [`ChannelPlan`].
-//! What is sent waits in a bounded queue per channel in front of the library, which itself gets
-//! only as much as it can soon send. A client that sends faster than others read is slowed down
-//! (`brake`); one that reads too slowly misses messages (`uptake`). RFC 8831, RFC 8832, RFC 9260.
+//! The transport passes in decrypted packets and encrypts the polled ones. The client initiates the
+//! association, except after a takeover, when this node restores or restarts it (`takeover`). The
+//! [`ChannelPlan`] selects the side that opens the channels. Each channel has a bounded send queue,
+//! and rtc-sctp gets only the data that it can send soon. `flow_control` applies backpressure to
+//! fast senders, and `slow_consumer` detects clients that read too slowly.
 
 mod brake;
 mod channel;
@@ -53,36 +52,36 @@ use uptake::{Pace, Uptake};
 pub(super) use takeover::restore::PreviousAssociation;
 pub(crate) use takeover::tracker::AssociationState;
 
-/// Who opens the data channels.
+/// The side that opens the data channels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChannelPlan {
-    /// The client, in-band.
+    /// The client opens the channels with DCEP.
     Client,
-    /// We do, in-band, `_reliable` and `_lossy`: LiveKit's v0 subscriber connection.
+    /// The server opens the channels with DCEP, as on LiveKit's v0 subscriber connection.
     Server,
-    /// Nobody: ids 100, 101 and 102 are agreed on beforehand.
+    /// The channels are pre-negotiated with stream ids 100, 101 and 102.
     Negotiated,
 }
 
 /// Limits of data channels.
 #[derive(Clone, Debug)]
 pub struct DataLimits {
-    /// Longest message, both ways.
+    /// Maximum message size in bytes, in both directions.
     pub message_bytes_max: usize,
-    /// Messages that a client may send per second; 0: no limit. Beyond it the client is slowed
-    /// down.
+    /// Message rate above which a client gets backpressure. 0 disables the limit.
     pub messages_per_second: u32,
-    /// Bytes that may wait to be sent on the reliable channel; more is refused.
+    /// Capacity of the reliable send queue in bytes. A full queue rejects new messages.
     pub reliable_bytes_max: usize,
-    /// Bits per second. A client that takes its reliable messages more slowly than this misses
-    /// messages, so that their senders need not wait for it. 0: senders wait for every client.
+    /// Slow-consumer threshold in bits per second. Reliable messages to a slower client are
+    /// dropped, so that it does not block their senders. 0 disables dropping.
     pub slow_below_bps: u64,
-    /// As much on each of the lossy channels; more pushes out the oldest.
+    /// Capacity of each lossy send queue in bytes. A full queue drops its oldest messages.
     pub lossy_bytes_max: usize,
-    /// How long the acknowledgement of a reliable message waits for the message to be safe
-    /// ([`Command::DataSafe`](crate::command::Command::DataSafe)); zero: not at all.
+    /// Maximum time to hold the SACK of a reliable message until
+    /// [`Command::DataSafe`](crate::command::Command::DataSafe) arrives. Zero disables holding.
     pub hold_max: Duration,
-    /// Whether others hear this node: while they do not, it waits longer. `None`: they do.
+    /// This node's reachability. SACKs are held beyond `hold_max` while the node is isolated.
+    /// `None` means always reachable.
     pub reach: Option<Reachability>,
 }
 
@@ -100,7 +99,7 @@ impl Default for DataLimits {
     }
 }
 
-/// Events on the data channels of one client, or of all.
+/// Data channel counters, for one client or summed over many.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct DataCounts {
     /// Reliable messages that a client missed because it read too slowly
@@ -120,13 +119,13 @@ impl std::ops::AddAssign for DataCounts {
     }
 }
 
-/// Why a message was not taken.
+/// The reason why a message could not be queued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SendError {
-    /// The client has no such channel, or not yet.
+    /// The channel does not exist or is not open yet.
     #[error("the data channel is not open")]
     NotOpen,
-    /// Too much waits on the reliable channel already.
+    /// The reliable channel's send queue is full.
     #[error("the data channel's queue is full")]
     Full,
     /// The message is longer than allowed.
@@ -134,40 +133,40 @@ pub enum SendError {
     TooLong,
 }
 
-/// What happened.
+/// An event on a data channel.
 #[derive(Debug)]
 pub(super) enum SctpEvent {
-    /// Messages can be sent and received on it.
+    /// The channel is open for sending and receiving.
     Open(Channel),
     /// A message arrived.
     Data(Channel, Bytes, Token),
 }
 
-/// Comes with a message, and is kept until the readers have it.
+/// Accompanies a received message until it has been delivered to its recipients.
 #[derive(Debug)]
 pub(super) struct Token {
-    /// To be given to [`Sctp::safe`]; 0: nothing waits for that.
+    /// The number to pass to [`Sctp::safe`], or 0 if no SACK is held for this message.
     pub(super) number: u64,
     /// The message's part of its sender's backlog.
     pub(super) share: Share,
 }
 
-/// The library's name for the one client.
+/// Placeholder remote address for rtc-sctp. Each endpoint serves a single client.
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
-/// Associations that a client may have begun and not finished. It begins another when the answer to
-/// its first packet was late, and after it lost its state.
+/// Maximum number of associations in handshake. A client starts another one if the INIT ACK is late
+/// or if it lost its state.
 const PENDING_MAX: usize = 3;
-/// Bytes handed to the library ahead of time per lossy stream. They can no longer be replaced by
-/// newer messages. For the reliable stream see [`Uptake::ahead`].
+/// Maximum bytes buffered in rtc-sctp per lossy stream, where newer messages cannot replace them.
+/// For the reliable stream, see [`Uptake::ahead`].
 const IN_LIBRARY_LOSSY: usize = 64 * 1024;
-/// Time between two looks at a client whose senders wait, in case nothing arrives from it.
+/// Interval of the slow-consumer check while the client blocks senders, in case it sends no SACK.
 const LOOK: Duration = Duration::from_millis(100);
-/// Channels with labels of the application's own that one client may open.
+/// Maximum number of channels with application-defined labels per client.
 const CUSTOM_MAX: usize = 8;
-/// The channels that a node sends on, in the order of their numbers.
+/// The channels that a node sends on, ordered by discriminant.
 const CHANNELS: [Channel; 3] = [Channel::Reliable, Channel::Lossy, Channel::DataTrack];
 
-/// One association under way.
+/// An rtc-sctp association and its endpoint handle.
 struct Session {
     handle: AssociationHandle,
     association: Box<Association>,
@@ -176,35 +175,35 @@ struct Session {
 /// One connection's data channels.
 pub(super) struct Sctp {
     plan: ChannelPlan,
-    /// The node is the DTLS client, which opens streams with even ids, the server with odd ones.
+    /// Whether this node is the DTLS client, which uses even stream ids (RFC 8832 §6).
     is_dtls_client: bool,
     limits: DataLimits,
     endpoint: Endpoint,
     current: Option<Session>,
     pending: VecDeque<Session>,
-    /// Where the association stands, for another node.
+    /// Tracks the association state for takeover snapshots.
     tracker: AssociationTracker,
-    /// Where another node's association stood that is to be continued here.
+    /// The previous home's association, until it is restored here.
     resumable: Option<PreviousAssociation>,
-    /// The client's association is continued from another node.
+    /// Set if the association was restored from the previous home's snapshot.
     restored: Option<RestoredAssociation>,
-    /// The client's association is to be begun anew from here.
+    /// Set while an association restart is planned or in progress.
     restart: Option<AssociationRestart>,
     outgoing: [Outgoing; 3],
     hold: Hold,
     brake: Brake,
     uptake: Uptake,
-    /// When to look at the client next, if senders wait for it.
+    /// Time of the next slow-consumer check or window probe.
     look_at: Option<Instant>,
     transmits: VecDeque<Bytes>,
-    /// Room for what an association sends; empty.
+    /// Scratch buffer for outgoing packets, empty between calls.
     collected: Vec<Bytes>,
     events: VecDeque<SctpEvent>,
-    /// Messages that came on streams without a channel of ours, or were too long.
+    /// Number of received messages dropped for an unknown stream or excessive size.
     dropped_in: u64,
-    /// Streams of channels with labels of the application's own.
+    /// Stream ids of channels with application-defined labels.
     custom: Vec<u16>,
-    /// Messages of which the former node had the beginning.
+    /// Number of messages lost because their first fragments went to the previous home.
     torn: u64,
 }
 
@@ -243,12 +242,12 @@ impl Sctp {
         }
     }
 
-    /// Says whether the node is the DTLS client. To be called before channels open.
+    /// Sets whether this node is the DTLS client. Must be called before channels open.
     pub(super) const fn set_dtls_role(&mut self, is_client: bool) {
         self.is_dtls_client = is_client;
     }
 
-    /// Queues a message. On the reliable channel it may come before the channel is open.
+    /// Queues a message. The reliable channel accepts messages before it is open.
     #[cfg(test)]
     pub(super) fn send(
         &mut self,
@@ -259,8 +258,8 @@ impl Sctp {
         self.send_shared(now, channel, message, None)
     }
 
-    /// The same with the message's part of its sender's backlog: dropped once the client has taken
-    /// the message, or is too slow for it.
+    /// Queues a message with its `share` of the sender's backlog. The share is released when the
+    /// message leaves the queue or the client stalls.
     pub(super) fn send_shared(
         &mut self,
         now: Instant,
@@ -278,18 +277,19 @@ impl Sctp {
         self.drive(now).map_err(|_| SendError::NotOpen)
     }
 
-    /// A message that was given out with this number is safe.
+    /// Marks message `number` as replicated, and sends the SACKs that were held for it.
     pub(super) fn safe(&mut self, now: Instant, number: u64) {
         self.hold.take(number);
         self.transmit_released(now);
     }
 
-    /// Whether others may lack what the client said last; `was_cut_off`: this node until now.
+    /// Returns whether other nodes may lack the client's latest messages. `was_cut_off` is true if
+    /// this node was isolated until now.
     pub(super) fn may_lose(&self, now: Instant, was_cut_off: bool) -> bool {
         self.hold.may_lose(now, was_cut_off)
     }
 
-    /// Nothing is waited for any more: what was given out until now is kept elsewhere.
+    /// Marks all received messages as replicated, and sends all delayed SACKs.
     pub(super) fn all_safe(&mut self, now: Instant) {
         self.hold.take_all();
         self.transmit_released(now);
@@ -297,7 +297,7 @@ impl Sctp {
         self.put(last);
     }
 
-    /// Takes a decrypted packet.
+    /// Handles a decrypted SCTP packet from the client.
     pub(super) fn handle(&mut self, now: Instant, packet: Bytes) -> Result<(), Discard> {
         let Some(packet) = packet::sanitize(packet)? else {
             return Ok(());
@@ -316,7 +316,7 @@ impl Sctp {
         self.drive(now)
     }
 
-    /// Gives the library a packet.
+    /// Passes a packet to rtc-sctp.
     fn deliver(&mut self, now: Instant, packet: Bytes) -> Result<(), Discard> {
         let endpoint = &mut self.endpoint;
         let handled = contain("sctp", || endpoint.handle(now, PEER, None, packet));
@@ -353,7 +353,7 @@ impl Sctp {
         Ok(())
     }
 
-    /// Where the association stands, for another node to continue it.
+    /// Returns the association state for a takeover snapshot.
     pub(super) fn state(&self) -> Option<&AssociationState> {
         self.tracker
             .state()
@@ -381,8 +381,8 @@ impl Sctp {
         }
     }
 
-    /// Messages received that belong to no channel, are too long, or of which another node had the
-    /// beginning.
+    /// Returns the number of received messages that were dropped: unknown stream, too long, or
+    /// truncated by a takeover.
     pub(super) fn dropped_in(&self) -> u64 {
         let torn = self.restored.as_ref().map_or(0, RestoredAssociation::torn);
         self.dropped_in + self.torn + torn
@@ -418,17 +418,17 @@ impl Sctp {
         self.handle_restored_timeout(now);
         self.hold.handle_timeout(now);
         self.transmit_released(now);
-        // Both outcomes are final here: a packet's sender would be told why, time is not.
+        // The error is a packet's discard reason, and a timeout has no packet to count it for.
         let _ = match due {
             Ok(()) => self.drive(now),
             Err(_) => self.give_up(),
         };
     }
 
-    /// Moves everything that can move: events up, queues down, packets out.
+    /// Processes association events, flushes the send queues and collects outgoing packets.
     fn drive(&mut self, now: Instant) -> Result<(), Discard> {
         self.drive_once(now)?;
-        // What the library sent may tell what it can have next.
+        // A SACK from rtc-sctp can release buffered chunks of a restored association.
         while let Some(packet) = self
             .restored
             .as_mut()
@@ -483,8 +483,8 @@ impl Sctp {
             return;
         };
         let is_ours = |handle| self.restart.as_ref().is_some_and(|r| r.is_by(handle));
-        // The client chose this one; the others are its earlier attempts. Only where both ends began
-        // at once the one from here may follow, and then counts (RFC 9260 §5.2.4, case B).
+        // Drop the client's earlier handshake attempts. Keep our own: after an INIT collision it
+        // may still complete and replace this one (RFC 9260 §5.2.4, case B).
         let (kept, others): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.pending)
             .into_iter()
             .partition(|other| is_ours(other.handle));
@@ -525,14 +525,14 @@ impl Sctp {
                 .for_each(|packet| self.tracker.note_sent(packet));
             self.transmits.extend(sent);
         }
-        // Those that failed stay until newer ones push them out: before the client's confirmation the
-        // library calls the good ones closed as well.
+        // Failed associations stay until newer ones evict them, because rtc-sctp also reports
+        // healthy ones as closed before the COOKIE ECHO.
         if broken {
             let _ = self.give_up();
         }
     }
 
-    /// Sends what an association sends, in the client's numbers.
+    /// Sends an association's packets through TSN translation, the SACK hold and flow control.
     fn transmit(&mut self, now: Instant, handle: AssociationHandle, packets: &mut Vec<Bytes>) {
         for packet in packets.drain(..) {
             let packet = match &mut self.restored {
@@ -545,7 +545,7 @@ impl Sctp {
         }
     }
 
-    /// Sends what waits no longer.
+    /// Sends the delayed SACKs that are now due.
     fn transmit_released(&mut self, now: Instant) {
         while let Some(packet) = self.hold.poll() {
             let packet = self.brake.pass(now, packet);
@@ -555,7 +555,8 @@ impl Sctp {
         self.put(packet);
     }
 
-    /// Sends a packet. Only now it counts as acknowledged for another node.
+    /// Queues a packet for transmission. The tracker sees it only now, so snapshots exclude delayed
+    /// SACKs.
     fn put(&mut self, packet: Option<Bytes>) {
         if let Some(packet) = packet {
             let packet = self.uptake.hurry(packet);
@@ -569,7 +570,7 @@ impl Sctp {
             .handle_event(session.handle, EndpointEvent::drained());
     }
 
-    /// After a panic in the library: all its state goes, the client may begin anew.
+    /// Discards all rtc-sctp state after a contained panic. The client may start a new association.
     fn give_up(&mut self) -> Result<(), Discard> {
         let queues = std::mem::replace(self, Self::new(self.plan, self.limits.clone()));
         self.is_dtls_client = queues.is_dtls_client;
@@ -581,7 +582,7 @@ impl Sctp {
         Err(Discard::DtlsRefused)
     }
 
-    /// Opens what is ours to open on a new association.
+    /// Opens the server-initiated or pre-negotiated channels on a new association.
     fn open_channels(&mut self, now: Instant) {
         match self.plan {
             ChannelPlan::Client => {}
@@ -590,7 +591,7 @@ impl Sctp {
                 self.open_agreed(&ids.collect::<Vec<_>>());
             }
             ChannelPlan::Server => {
-                // RFC 8832 §6.
+                // The DTLS client uses even stream ids, the DTLS server odd ones (RFC 8832 §6).
                 let first = u16::from(!self.is_dtls_client);
                 for (channel, id) in CHANNELS.into_iter().zip([first, first + 2, first + 4]) {
                     self.open_stream(channel, id);
@@ -615,7 +616,7 @@ impl Sctp {
         }
     }
 
-    /// Opens channels that both sides know of.
+    /// Opens pre-negotiated or restored channels without DCEP.
     fn open_agreed(&mut self, channels: &[(Channel, u16)]) {
         for (channel, id) in channels {
             self.open_stream(*channel, *id);
@@ -623,7 +624,7 @@ impl Sctp {
         }
     }
 
-    /// Opens a stream of the current association for a channel of ours.
+    /// Opens stream `id` on the current association and binds `channel` to it.
     fn open_stream(&mut self, channel: Channel, id: u16) {
         let Some(session) = &mut self.current else {
             return;
@@ -631,7 +632,7 @@ impl Sctp {
         if let Ok(mut stream) = session.association.open_stream(id, Ppi::Binary)
             && channel != Channel::Reliable
         {
-            // It fails on closed streams only.
+            // This call fails only on a closed stream.
             let _ = stream.set_reliability_params(true, ReliabilityType::Rexmit, 0);
         }
         self.outgoing[channel as usize].bind(id);
@@ -679,7 +680,8 @@ impl Sctp {
             };
             match (channel, payload) {
                 (Some(channel), Ok(payload)) => {
-                    // A client that sends has the channel open, though its ACK may be late.
+                    // Data implies that the client has the channel open, even if its DCEP ACK is
+                    // late.
                     self.confirm(channel);
                     let token = Token {
                         number: match channel {
@@ -758,7 +760,7 @@ impl Sctp {
         }
     }
 
-    /// Hands queued messages to the library while it has room.
+    /// Moves queued messages into rtc-sctp, up to each stream's buffer limit.
     fn pump(&mut self, now: Instant, association: &mut Association) {
         for outgoing in &mut self.outgoing {
             let Some(id) = outgoing.stream() else {
@@ -817,8 +819,8 @@ impl Sctp {
 }
 
 fn transport_config(limits: &DataLimits) -> TransportConfig {
-    // The peer may be gone for the length of an ICE restart; the library counts expiries of a timer
-    // that doubles from about a second.
+    // The association must survive an ICE restart. rtc-sctp counts expirations of the T3-rtx timer,
+    // which starts at about a second and doubles.
     let timers = TimerConfig {
         max_t3_rtx_retrans: 12,
         ..TimerConfig::default()
@@ -830,12 +832,12 @@ fn transport_config(limits: &DataLimits) -> TransportConfig {
 
 fn write_dcep(now: Instant, association: &mut Association, id: u16, message: &Message) {
     if let (Ok(mut stream), Ok(bytes)) = (association.stream(id), message.marshal()) {
-        // It fails on a stream that is closed already; there is nobody to tell.
+        // The write fails only on a closed stream, which needs no DCEP message.
         let _ = stream.write_chunk_with_ppi(now, &bytes.freeze(), Ppi::Dcep);
     }
 }
 
-/// Takes the packets that an association wants to send now.
+/// Drains the association's outgoing packets into `transmits`.
 fn collect(now: Instant, association: &mut Association, transmits: &mut impl Extend<Bytes>) {
     while let Some(transmit) = association.poll_transmit(now) {
         if let Payload::RawEncode(packets) = transmit.message {

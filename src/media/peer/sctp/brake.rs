@@ -1,14 +1,12 @@
-//! Slows down a client that sends data faster than its readers take it, or more messages than its
-//! share of the media thread allows.
+//! Backpressure on a client that sends faster than its recipients read, or exceeds its message
+//! rate.
 //!
-//! The more bytes are on their way to readers ([`Backlog`]), the smaller is the receive window that
-//! the client is told. In the end the window is closed. Messages that arrive all the same are
-//! passed on at once: what was acknowledged must not be lost with this process (`hold`).
+//! The advertised receive window shrinks to zero as the client's [`Backlog`] fills. Messages that
+//! still arrive are forwarded at once, because acknowledged data must survive a crash (`hold`).
 //!
-//! With a closed window a client still sends one packet after each acknowledgement (RFC 9260 §6.1,
-//! rule A), so acknowledgements are delayed as well. If a client ignores its window, its packets
-//! are dropped beyond [`OVERRUN`]. Owned by `Sctp`, which passes each packet of the library through
-//! here.
+//! With a zero window, a client still sends one packet per SACK (RFC 9260 §6.1, rule A), so SACKs
+//! are delayed too. Data beyond [`OVERRUN`] is dropped. `Sctp` owns this state and passes each
+//! outgoing packet through it.
 
 use std::time::{Duration, Instant};
 
@@ -17,19 +15,19 @@ use bytes::Bytes;
 use super::wire::{self, DATA, Packet, SACK};
 use crate::backlog::{Backlog, Share};
 
-/// Longest delay of an acknowledgement. Together with the delay of `hold` it must stay below 400
-/// ms, after which browsers send again.
+/// Maximum SACK delay. Added to the delay of `hold`, it must stay below the browsers'
+/// retransmission timeout of 400 ms.
 const WAIT_MAX: Duration = Duration::from_millis(200);
-/// How often a delayed acknowledgement is looked at. A lower value lets the sender go on sooner and
-/// costs timers.
+/// Interval of backlog checks while a SACK is delayed. A lower value unblocks the sender sooner but
+/// costs more wakeups.
 const LOOK: Duration = Duration::from_millis(10);
-/// Bytes on their way below which a delayed acknowledgement is sent.
+/// Backlog in bytes below which a delayed SACK is sent.
 const RESUME: usize = Backlog::FULL / 4 * 3;
-/// Bytes on their way beyond which data is dropped. A client that respects its window cannot reach
+/// Backlog in bytes above which DATA is dropped. A client that respects its window never reaches
 /// it.
 const OVERRUN: usize = 4 * 1024 * 1024;
-/// Messages are counted for this long. A client that has sent its share by then is stopped for the
-/// rest of it.
+/// Period of the message rate limit. A client that reaches its quota is blocked until the period
+/// ends.
 const PERIOD: Duration = Duration::from_millis(100);
 /// Offset of the receive window in a SACK chunk (RFC 9260 §3.3.4).
 const WINDOW_AT: usize = 8;
@@ -43,7 +41,7 @@ pub(super) struct Brake {
     delayed: u64,
 }
 
-/// Messages since a time, and what stops the client once there are too many.
+/// One rate-limit period. `stop` keeps the backlog full once the quota is reached.
 struct Period {
     began: Instant,
     messages: u32,
@@ -58,7 +56,7 @@ struct Waiting {
 }
 
 impl Brake {
-    /// `messages_per_second`: most messages that the client may send; 0: no limit.
+    /// Creates flow control with a rate limit of `messages_per_second`. 0 disables the limit.
     pub(super) fn new(messages_per_second: u32) -> Self {
         let periods = (Duration::from_secs(1).as_millis() / PERIOD.as_millis()) as u32;
         Self {
@@ -73,7 +71,8 @@ impl Brake {
         }
     }
 
-    /// Counts a message of the client until its readers have it.
+    /// Counts a received message against the rate limit, and against the backlog until the share is
+    /// dropped.
     pub(super) fn add(&mut self, now: Instant, bytes: usize) -> Share {
         self.expire(now);
         let period = self.period.get_or_insert(Period {
@@ -94,13 +93,13 @@ impl Brake {
         self.period.take_if(is_over);
     }
 
-    /// Whether a packet carries data that the client had no window for.
+    /// Returns whether `packet` carries DATA while the backlog exceeds [`OVERRUN`].
     pub(super) fn is_overrun_by(&self, packet: &[u8]) -> bool {
         self.backlog.bytes() > OVERRUN && wire::chunks(packet).any(|chunk| chunk.kind == DATA)
     }
 
-    /// Takes a packet for the client. Returns it if it is to be sent now; otherwise [`Brake::poll`]
-    /// returns it later.
+    /// Returns an outgoing packet with its receive window adjusted. A delayed SACK is returned
+    /// later by [`Brake::poll`] instead.
     pub(super) fn pass(&mut self, now: Instant, packet: Bytes) -> Option<Bytes> {
         self.expire(now);
         let bytes = self.backlog.bytes();
@@ -128,7 +127,7 @@ impl Brake {
         None
     }
 
-    /// The delayed acknowledgement, if it is due.
+    /// Returns the delayed SACK if it is due.
     pub(super) fn poll(&mut self, now: Instant) -> Option<Bytes> {
         self.expire(now);
         let bytes = self.backlog.bytes();
@@ -140,13 +139,13 @@ impl Brake {
         self.release()
     }
 
-    /// The delayed acknowledgement, due or not.
+    /// Returns the delayed SACK, even if it is not due yet.
     pub(super) fn release(&mut self) -> Option<Bytes> {
         let waiting = self.waiting.take()?;
         narrow(&waiting.packet, self.backlog.bytes())
     }
 
-    /// Acknowledgements that were delayed so far.
+    /// Returns the total number of delayed SACKs.
     pub(super) const fn delayed(&self) -> u64 {
         self.delayed
     }
@@ -156,13 +155,13 @@ impl Brake {
         Some(waiting.look_at.min(waiting.since + WAIT_MAX))
     }
 
-    /// The association has ended.
+    /// Drops the delayed SACK when the association ends.
     pub(super) fn clear(&mut self) {
         self.waiting = None;
     }
 }
 
-/// Reduces the window in a packet's acknowledgement: to 0 if the backlog is full.
+/// Scales the receive window in the packet's SACK by the free fraction of the backlog.
 fn narrow(packet: &[u8], backlog: usize) -> Option<Bytes> {
     let mut out = Packet::like(packet, wire::tag(packet)?);
     for chunk in wire::chunks(packet) {
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_closes_as_readers_fall_behind() {
+    fn receive_window_shrinks_as_backlog_grows() {
         let now = crate::test_epoch();
         let mut brake = brake();
         assert_eq!(brake.pass(now, sack(1000)), Some(sack(1000)));
@@ -203,13 +202,13 @@ mod tests {
         assert_eq!(brake.pass(now, sack(1000)), Some(sack(500)));
         let rest = brake.backlog.stop();
         assert_eq!(brake.pass(now, sack(1000)), None);
-        // The newer one replaces the first and keeps its deadline.
+        // A newer SACK replaces the delayed one and keeps its deadline.
         assert_eq!(brake.pass(now + WAIT_MAX / 2, sack(2000)), None);
         assert_eq!(brake.poll(now + WAIT_MAX / 2), None);
         assert!(brake.deadline().is_some_and(|at| at > now + WAIT_MAX / 2));
         assert_eq!(brake.poll(now + WAIT_MAX), Some(sack(0)));
         assert_eq!((brake.deadline(), brake.delayed()), (None, 2));
-        // It is sent at once when the readers have caught up.
+        // The delayed SACK is sent as soon as the backlog drains.
         assert_eq!(brake.pass(now, sack(1000)), None);
         drop(rest);
         assert_eq!(brake.poll(now), Some(sack(500)));
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_has_a_share_of_messages() {
+    fn sack_is_delayed_at_the_message_rate_limit() {
         let now = crate::test_epoch();
         let mut brake = Brake::new(50);
         for round in 0..3 {
@@ -235,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn data_without_a_window_is_dropped() {
+    fn data_is_dropped_when_backlog_is_overrun() {
         let mut data = Packet::new(7);
         data.push(DATA, &[0; 13]);
         let data = data.seal().expect("it has a chunk");

@@ -1,4 +1,4 @@
-//! What waits to be sent on one data channel, and whether the channel is open.
+//! The send queue and open state of one data channel.
 
 use std::collections::VecDeque;
 
@@ -8,10 +8,10 @@ use super::{DataLimits, SendError};
 use crate::backlog::Share;
 use crate::command::Channel;
 
-/// Cost of an entry besides its bytes, so that empty messages are not free.
+/// Bytes of overhead charged per queued message, so that empty messages also count.
 const ENTRY_BYTES: usize = 64;
 
-/// A channel's label.
+/// Returns the channel's DCEP label.
 pub(super) const fn label(channel: Channel) -> &'static str {
     match channel {
         Channel::Reliable => "_reliable",
@@ -21,25 +21,26 @@ pub(super) const fn label(channel: Channel) -> &'static str {
     }
 }
 
-/// The channel with a label.
+/// Returns the channel with the DCEP label `text`.
 pub(super) fn labelled(text: &[u8]) -> Option<Channel> {
     [Channel::Reliable, Channel::Lossy, Channel::DataTrack]
         .into_iter()
         .find(|channel| label(*channel).as_bytes() == text)
 }
 
-/// One channel's way out.
+/// The send side of one data channel.
 pub(super) struct Outgoing {
     reliable: bool,
-    /// Bytes that may wait. Reliable: a message too many is refused, so that its sender knows.
-    /// Lossy: the oldest go, since newer ones say more.
+    /// Queue capacity in bytes. When full, a reliable queue rejects new messages and a lossy queue
+    /// drops the oldest.
     bytes_max: usize,
     state: State,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
-    /// Of the newest messages in the queue. Their senders wait as long as these are kept.
+    /// Backlog shares of the newest queued messages. Holding them applies backpressure to the
+    /// senders.
     shares: VecDeque<Option<Share>>,
-    /// Bytes taken out of the queue to be sent.
+    /// Total bytes dequeued.
     written: u64,
     dropped: u64,
 }
@@ -47,7 +48,7 @@ pub(super) struct Outgoing {
 #[derive(Clone, Copy)]
 enum State {
     Closed,
-    /// The stream is there, the client has not confirmed the channel.
+    /// The stream exists, but the client has not confirmed the channel.
     Opening(u16),
     Open(u16),
 }
@@ -79,7 +80,7 @@ impl Outgoing {
                 self.dropped += 1;
                 return Err(SendError::Full);
             }
-            // Senders do not wait for a channel to open.
+            // A channel that is not open applies no backpressure.
             if self.is_open() && (share.is_some() || !self.shares.is_empty()) {
                 self.shares.push_back(share);
             }
@@ -109,12 +110,12 @@ impl Outgoing {
         Some(message)
     }
 
-    /// Bytes taken out to be sent so far.
+    /// Returns the total number of bytes dequeued.
     pub(super) const fn written(&self) -> u64 {
         self.written
     }
 
-    /// Length of the message that [`Self::pop`] gives.
+    /// Returns the length of the next queued message.
     pub(super) fn next_len(&self) -> Option<usize> {
         self.queue.front().map(Bytes::len)
     }
@@ -127,12 +128,12 @@ impl Outgoing {
         !self.shares.is_empty()
     }
 
-    /// Lets the senders go on; their messages stay in the queue.
+    /// Releases the backpressure on senders. Their messages stay queued.
     pub(super) fn let_senders_go(&mut self) {
         self.shares.clear();
     }
 
-    /// Drops the messages in the queue: the client misses them.
+    /// Drops all queued messages and counts them as dropped.
     pub(super) fn skip(&mut self) {
         self.dropped += self.queue.len() as u64;
         self.queue.clear();
@@ -167,14 +168,14 @@ impl Outgoing {
         }
     }
 
-    /// The channel's stream exists.
+    /// Binds the channel to a stream, pending the client's confirmation.
     pub(super) fn bind(&mut self, stream: u16) {
         if !self.is_bound_to(stream) {
             self.state = State::Opening(stream);
         }
     }
 
-    /// The client has the channel; true if that is news.
+    /// Marks an opening channel as open. Returns true if the state changed.
     pub(super) fn confirm(&mut self) -> bool {
         if let State::Opening(id) = self.state {
             self.state = State::Open(id);
@@ -183,7 +184,7 @@ impl Outgoing {
         false
     }
 
-    /// The stream is gone. Reliable messages wait for another, lossy ones are void.
+    /// Closes the channel. Reliable messages stay queued for a new stream; lossy ones are dropped.
     pub(super) fn close(&mut self) {
         self.state = State::Closed;
         self.shares.clear();
@@ -209,7 +210,7 @@ mod tests {
     };
 
     #[test]
-    fn a_full_reliable_channel_pushes_back() {
+    fn full_reliable_queue_rejects_messages() {
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         for _ in 0..5 {
             assert_eq!(outgoing.push(Bytes::from(vec![0; 136]), None), Ok(()));
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn senders_wait_until_their_messages_are_taken_or_given_up() {
+    fn backlog_shares_are_held_until_dequeue_release_or_drop() {
         let backlog = crate::backlog::Backlog::default();
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         let push = |outgoing: &mut Outgoing, is_shared: bool| {
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_go_both_ways() {
+    fn channel_labels_round_trip() {
         for channel in [Channel::Reliable, Channel::Lossy, Channel::DataTrack] {
             assert_eq!(labelled(label(channel).as_bytes()), Some(channel));
         }

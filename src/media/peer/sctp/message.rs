@@ -1,13 +1,14 @@
-//! The one thing that this crate reads in a data message: the number that LiveKit's clients give
-//! their reliable ones (`livekit.DataPacket.sequence`). It tells the continuation of an association
-//! which messages another node has passed on.
+//! Extracts `livekit.DataPacket.sequence` from a reliable data message.
+//!
+//! A restored association uses it to recognize messages that the previous home already forwarded.
 
-/// Field of the number.
+/// Protobuf field number of `DataPacket.sequence`.
 const SEQUENCE: u64 = 16;
-/// Fields looked at: a packet has a dozen, and one for each destination.
+/// Maximum number of fields to scan. A packet has about a dozen, plus one per destination.
 const FIELDS_MAX: usize = 1024;
 
-/// The number of a message that is here as a whole; `None` if it has none or is no message.
+/// Returns the sequence number of a complete `DataPacket`, or `None` if it is unset or the packet
+/// is malformed.
 pub(super) fn sequence(mut message: &[u8]) -> Option<u32> {
     let mut found = None;
     for _ in 0..FIELDS_MAX {
@@ -33,7 +34,7 @@ pub(super) fn sequence(mut message: &[u8]) -> Option<u32> {
     None
 }
 
-/// Protobuf's variable-length number.
+/// Reads a protobuf varint and advances `from`.
 fn varint(from: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
@@ -52,8 +53,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_is_found_among_other_fields() {
-        // Kind, an identity, a user packet of three bytes, the number 300, a fixed field.
+    fn sequence_is_parsed_among_other_fields() {
+        // Fields: kind, identity, a three-byte user packet, sequence 300, and a fixed32.
         let packet = [
             8, 1, 0x22, 2, b'a', b'b', 0x12, 3, 1, 2, 3, 0x80, 1, 0xac, 2, 0x0d, 0, 0, 0, 0,
         ];

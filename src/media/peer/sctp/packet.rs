@@ -1,4 +1,5 @@
-//! Packets as they come in. Only sound chunks of known types go to the library (RFC 9260 §3.2-3.3).
+//! Validates incoming SCTP packets. Only well-formed chunks of known types reach rtc-sctp (RFC 9260
+//! §3.2-3.3).
 
 use bytes::{Bytes, BytesMut};
 
@@ -6,21 +7,21 @@ use crate::discard::Discard;
 
 /// Bytes of the common header: ports, verification tag, checksum.
 pub(super) const HEADER_LEN: usize = 12;
-/// Where the checksum is.
+/// Byte range of the checksum in the common header.
 pub(super) const CHECKSUM: std::ops::Range<usize> = 8..12;
 const CHUNK_HEADER_LEN: usize = 4;
-/// Chunks in one packet.
+/// Maximum number of chunks per packet.
 const CHUNKS_MAX: usize = 64;
 
 const ABORT: u8 = 6;
-/// DATA to SHUTDOWN ACK without HEARTBEAT ACK (none was asked for), COOKIE ECHO, COOKIE ACK,
-/// SHUTDOWN COMPLETE, RE-CONFIG, FORWARD TSN.
+/// Accepted chunk types: DATA through SHUTDOWN ACK, COOKIE ECHO, COOKIE ACK, SHUTDOWN COMPLETE,
+/// RE-CONFIG and FORWARD TSN. HEARTBEAT ACK is excluded, because we send no HEARTBEAT.
 const KNOWN: [u8; 13] = [0, 1, 2, 3, 4, ABORT, 7, 8, 10, 11, 14, 130, 192];
-/// Not known, and better ignored than to stop at them.
+/// HEARTBEAT ACK and ERROR chunks are skipped, and the rest of the packet is still processed.
 const HEARTBEAT_ACK: u8 = 5;
 const ERROR: u8 = 9;
 
-/// The packet with the chunks that can be used; `None` if there are none.
+/// Removes unsupported chunks from a packet. Returns `None` if no chunk remains.
 pub(super) fn sanitize(packet: Bytes) -> Result<Option<Bytes>, Discard> {
     let mut kept: Option<BytesMut> = None;
     let mut at = HEADER_LEN;
@@ -47,14 +48,14 @@ pub(super) fn sanitize(packet: Bytes) -> Result<Option<Bytes>, Discard> {
             kept = Some(BytesMut::from(packet.get(..at).unwrap_or_default()));
         }
         match &mut kept {
-            // The association ends whatever the causes are.
+            // An ABORT ends the association regardless of its error causes.
             Some(kept) if has_causes => kept.extend_from_slice(&[ABORT, flags, 0, 4]),
             Some(kept) if known => {
                 kept.extend_from_slice(packet.get(at..end).unwrap_or_default());
             }
             _ => {}
         }
-        // The highest bit of an unknown type says whether to go on behind it.
+        // The highest bit of an unknown chunk type means "skip and continue" (RFC 9260 §3.2).
         let is_restored = known || kind & 0x80 != 0 || matches!(kind, HEARTBEAT_ACK | ERROR);
         if !is_restored {
             break;
@@ -74,13 +75,13 @@ pub(super) fn sanitize(packet: Bytes) -> Result<Option<Bytes>, Discard> {
     Ok(Some(kept.freeze()))
 }
 
-/// Whether a packet has the right checksum. DTLS has checked the bytes already; this only keeps a
-/// new checksum from hiding a wrong old one.
+/// Returns whether the packet's checksum is valid. DTLS already ensures integrity; this check keeps
+/// a recomputed checksum from masking an invalid one.
 pub(super) fn has_checksum(packet: &[u8]) -> bool {
     packet.get(CHECKSUM) == Some(&checksum(packet).to_le_bytes())
 }
 
-/// CRC32c with the checksum's own field as zeros.
+/// Computes the packet's CRC32c with the checksum field zeroed.
 pub(super) fn checksum(packet: &[u8]) -> u32 {
     let (front, rest) = packet
         .split_at_checked(CHECKSUM.start)
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn useful_chunks_pass_and_others_are_cut_out() {
+    fn sanitize_removes_unsupported_chunks() {
         let whole = packet(&[(0, b"data"), (3, b"sacks")]);
         assert_eq!(sanitize(whole.clone()), Ok(Some(whole)));
         let mixed = packet(&[
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_packets_are_refused() {
+    fn sanitize_rejects_malformed_packets() {
         assert_eq!(sanitize(packet(&[])), Err(Discard::Truncated));
         assert_eq!(
             sanitize(packet(&[(0, &[][..]); CHUNKS_MAX + 1])),

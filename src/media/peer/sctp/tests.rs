@@ -1,5 +1,5 @@
-//! Data channels with a client made from rtc-sctp, over a network that loses packets, on a virtual
-//! clock, without the DTLS between.
+//! Data channel tests with an rtc-sctp client, a lossy simulated network and a virtual clock,
+//! without DTLS.
 
 mod pace;
 mod restart;
@@ -19,25 +19,24 @@ use super::*;
 pub(crate) struct Client {
     endpoint: Endpoint,
     association: Association,
-    /// The server begins the association anew. rtc-sctp makes it a second one; the client keeps
-    /// its channels (RFC 9260 §5.2).
+    /// The second association that rtc-sctp creates when the server restarts. The client keeps its
+    /// channels (RFC 9260 §5.2).
     restarting: Option<(AssociationHandle, Association)>,
     handle: AssociationHandle,
     /// Streams in use, and whether they are reliable.
     streams: Vec<(u16, bool)>,
     pub(crate) restarts: u32,
     pub(crate) out: VecDeque<Bytes>,
-    /// Stream and message.
+    /// Received messages with their stream ids.
     pub(crate) received: Vec<(u16, Bytes)>,
-    /// Stream and label, of what the server opened.
+    /// DCEP OPEN messages from the server, by stream id.
     pub(crate) opened: HashMap<u16, DataChannelOpen>,
     pub(crate) acknowledged: HashSet<u16>,
     pub(crate) connected: bool,
     answers_opens: bool,
-    /// Streams that the server opened and that were not acknowledged. The library loses what is
-    /// written before its handshake is through.
+    /// Server-opened streams that still need a DCEP ACK, which is sent after the handshake.
     unanswered: Vec<u16>,
-    /// Messages that it may still read; `None`: all.
+    /// Number of messages that the client may still read. `None` means unlimited.
     reads: Option<usize>,
 }
 
@@ -46,7 +45,7 @@ impl Client {
         Self::with_buffer(now, 1024 * 1024)
     }
 
-    /// A client that holds this many bytes until they are read.
+    /// Creates a client with a receive buffer of `bytes`.
     fn with_buffer(now: Instant, bytes: u32) -> Self {
         let config = Arc::new(EndpointConfig::new());
         let transport = || {
@@ -153,7 +152,7 @@ impl Client {
         self.drive(now);
     }
 
-    /// Takes an id that both sides know for a channel.
+    /// Opens a pre-negotiated channel on stream `id`.
     pub(crate) fn open_negotiated(&mut self, id: u16) {
         self.streams.push((id, id == 100));
         self.association.open_stream(id, Ppi::Binary).expect("new");
@@ -184,7 +183,7 @@ impl Client {
         collect(now, &mut self.association, &mut self.out);
     }
 
-    /// Reads this many messages, and no more on its own.
+    /// Reads up to `count` messages, then stops reading.
     fn read_some(&mut self, now: Instant, id: u16, count: usize) {
         self.reads = Some(count);
         self.read(id);
@@ -265,7 +264,7 @@ impl Net {
         }
     }
 
-    /// Runs until `done` or until nothing more happens within a minute.
+    /// Runs until `done` is true or the network is idle. Panics after a simulated minute.
     fn run(&mut self, mut done: impl FnMut(&Self) -> bool) {
         let start = self.now;
         self.flush();
@@ -289,7 +288,7 @@ impl Net {
         self.now = until;
     }
 
-    /// When something happens next.
+    /// Returns the time of the next packet delivery or timer.
     fn next(&self) -> Option<Instant> {
         let next = self.wire.front().map(|(at, ..)| *at);
         let deadlines = [next, self.client.deadline(), self.server.deadline()];
@@ -315,7 +314,7 @@ impl Net {
         self.run(|_| false);
     }
 
-    /// Connected, with the client's channels open in the order of LiveKit's web client.
+    /// Connects, and opens the client's channels in the same order as LiveKit's web client.
     fn opened_by_client(loss: f64) -> Self {
         let mut net = Self::new(ChannelPlan::Client, loss);
         net.run(|net| net.client.connected);
@@ -332,7 +331,7 @@ impl Net {
 }
 
 #[test]
-fn channels_opened_by_the_client_go_by_their_label() {
+fn client_opened_channels_are_identified_by_label() {
     let mut net = Net::opened_by_client(0.0);
     assert_eq!(
         net.opened,
@@ -369,7 +368,7 @@ fn channels_opened_by_the_client_go_by_their_label() {
 }
 
 #[test]
-fn a_message_is_acknowledged_once_it_is_safe() {
+fn message_is_acknowledged_after_replication_or_timeout() {
     let mut net = Net::new(ChannelPlan::Client, 0.0);
     let limits = DataLimits {
         hold_max: Duration::from_millis(100),
@@ -385,13 +384,13 @@ fn a_message_is_acknowledged_once_it_is_safe() {
     net.client.send(net.now, 2, b"one");
     net.run(|net| net.server.hold.deadline().is_some());
     assert_eq!(net.received.len(), 1);
-    assert_eq!(acknowledged(&net), before, "another node would be sent it");
+    assert_eq!(acknowledged(&net), before, "the SACK is still held");
     net.server.safe(net.now, 1);
     net.flush();
     let first = acknowledged(&net);
     assert_eq!(first, before.map(|tsn| tsn.wrapping_add(1)));
 
-    // Nobody says anything of the second one.
+    // The second message is never marked safe, so its SACK waits for the timeout.
     net.client.send(net.now, 2, b"two");
     net.run(|net| net.server.hold.deadline().is_some());
     let by = net.server.hold.deadline();
@@ -563,7 +562,7 @@ fn lossy_messages_may_be_lost_but_not_repeated() {
 }
 
 #[test]
-fn full_queues_push_back_or_drop_the_oldest() {
+fn full_queue_rejects_reliable_and_drops_oldest_lossy_messages() {
     let mut net = Net::opened_by_client(0.0);
     let message = Bytes::from(vec![1; 60_000]);
     let taken = (0..1000)
@@ -610,11 +609,11 @@ fn full_queues_push_back_or_drop_the_oldest() {
 }
 
 #[test]
-fn reliable_messages_wait_for_the_channel() {
+fn reliable_messages_are_queued_until_the_channel_opens() {
     let mut net = Net::new(ChannelPlan::Server, 0.0);
     net.server
         .send(net.now, Channel::Reliable, Bytes::from_static(b"early"))
-        .expect("waits");
+        .expect("is queued");
     let lossy = net
         .server
         .send(net.now, Channel::Lossy, Bytes::from_static(b"early"));
@@ -624,10 +623,10 @@ fn reliable_messages_wait_for_the_channel() {
 }
 
 #[test]
-fn a_client_may_begin_anew() {
+fn client_can_start_a_new_association() {
     let mut net = Net::opened_by_client(0.0);
     let init = net.seen[0].clone();
-    // A late copy of the first packet only.
+    // Late duplicates of the INIT must not disturb the association.
     for _ in 0..10 {
         net.server
             .handle(net.now, init.clone())
@@ -676,9 +675,9 @@ fn with_checksum(mut packet: Vec<u8>) -> Bytes {
     packet.into()
 }
 
-/// Packets of a real connection, changed anywhere, with the right checksum and tag.
+/// Mutates captured packets at random and recomputes their checksums.
 #[test]
-fn damaged_packets_do_no_harm() {
+fn corrupted_packets_do_not_panic() {
     let mut rng = ChaCha8Rng::seed_from_u64(11);
     for round in 0..400_u64 {
         let mut net = Net::opened_by_client(0.0);
@@ -708,17 +707,17 @@ fn damaged_packets_do_no_harm() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
     #[test]
-    fn arbitrary_chunks_do_no_harm(
+    fn arbitrary_chunks_do_not_panic(
         chunks in proptest::collection::vec(
             (any::<u8>(), any::<u8>(), any::<u16>(), proptest::collection::vec(any::<u8>(), 0..60), any::<bool>()),
             1..5),
         tail in proptest::collection::vec(any::<u8>(), 0..8),
     ) {
         thread_local! {
-            static PACKET: Bytes = Net::opened_by_client(0.0).seen.pop().expect("there");
+            static PACKET: Bytes = Net::opened_by_client(0.0).seen.pop().expect("a packet was sent");
         }
         let mut net = Net::opened_by_client(0.0);
-        let header = net.seen.last().expect("there")[..12].to_vec();
+        let header = net.seen.last().expect("a packet was sent")[..12].to_vec();
         for tagged in [true, false] {
             let mut packet = header.clone();
             if !tagged {

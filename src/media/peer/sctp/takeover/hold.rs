@@ -1,13 +1,11 @@
-//! Acknowledgements that wait until what they acknowledge is somewhere else as well.
+//! Holds SACKs until the messages that they acknowledge are replicated to other nodes.
 //!
-//! A client keeps what was not acknowledged and sends it again, also to the node that goes on with its association
-//! (`takeover::restore`). What was acknowledged lives on the server's side alone, and dies with this process if nobody
-//! else has it yet. So messages are numbered as they are given out, whoever takes them says when they are safe,
-//! and packets with a SACK wait for those that came before them. Owned by `Sctp`.
+//! A client retransmits unacknowledged data, also to a new home (`takeover::restore`). Acknowledged
+//! data that no other node has is lost in a crash. So each reliable message gets a number, and a
+//! SACK waits until all earlier numbers are marked safe. `Sctp` owns this state.
 //!
-//! Somebody who is to have a message may be gone, so there is an end to the waiting; but not for a node that
-//! may be cut off itself: what it acknowledged then, it could give to nobody. Nor at once when others hear it
-//! again: what went out meanwhile is sent again by TCP in its own time.
+//! The wait has a timeout, because a recipient node may have failed. The timeout is suspended while
+//! this node may be isolated, and extended afterwards so that TCP can retransmit.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -17,31 +15,32 @@ use bytes::Bytes;
 use crate::peer::sctp::wire::{self, SACK};
 use crate::reach::Reachability;
 
-/// How often it is looked whether others hear this node again.
+/// Interval of reachability checks while this node is isolated.
 const LOOK: Duration = Duration::from_millis(20);
-/// TCP, whose timer doubles, is silent for as long again as others did not hear it; nodes give a connection up that was
-/// silent for longer than this, and make it anew.
+/// Maximum extra hold time after isolation ends. TCP's backoff can delay retransmission by the
+/// length of the outage, but nodes reconnect after this much silence.
 const AGAIN_MAX: Duration = Duration::from_secs(3);
 
-/// Packets that wait for the messages before them.
+/// Outgoing SACK packets that wait for earlier messages to be replicated.
 pub(crate) struct Hold {
-    /// How long one waits at most; zero: none does.
+    /// Maximum hold time. Zero disables holding.
     max: Duration,
-    /// Who is not heard since the packet was to go waits longer.
+    /// Suspends a packet's timeout until this node is confirmed reachable after the packet was
+    /// queued.
     reach: Option<Reachability>,
-    /// Number of the last message that was given out.
+    /// Number of the last registered message.
     given: u64,
-    /// Those of them that are not safe yet.
+    /// Numbers of the messages that are not replicated yet.
     open: BTreeSet<u64>,
     waiting: VecDeque<Waiting>,
 }
 
 struct Waiting {
-    /// For messages up to this one.
+    /// The packet is released when all messages up to this number are replicated.
     after: u64,
     since: Instant,
     by: Instant,
-    /// Others had not heard this node when it was looked last.
+    /// Whether this node was isolated at the last check.
     unheard: bool,
     packet: Bytes,
 }
@@ -57,7 +56,8 @@ impl Hold {
         }
     }
 
-    /// A message is given out: its number, from 1; 0 if nobody has to say anything of it.
+    /// Registers a received message. Returns its number, starting at 1, or 0 if holding is
+    /// disabled.
     pub(crate) fn give(&mut self) -> u64 {
         if self.max.is_zero() {
             return 0;
@@ -67,17 +67,17 @@ impl Hold {
         self.given
     }
 
-    /// A message is safe.
+    /// Marks a message as replicated.
     pub(crate) fn take(&mut self, number: u64) {
         self.open.remove(&number);
     }
 
-    /// All are.
+    /// Marks all messages as replicated.
     pub(crate) fn take_all(&mut self) {
         self.open.clear();
     }
 
-    /// A packet is to go out: now, or from [`Hold::poll`] later.
+    /// Returns an outgoing packet if it can be sent now. Otherwise [`Hold::poll`] returns it later.
     pub(crate) fn pass(&mut self, now: Instant, packet: Bytes) -> Option<Bytes> {
         if self.open.is_empty() || !wire::chunks(&packet).any(|chunk| chunk.kind == SACK) {
             return Some(packet);
@@ -92,7 +92,7 @@ impl Hold {
         None
     }
 
-    /// A packet that need not wait any more.
+    /// Returns the next held packet that is ready to be sent.
     pub(crate) fn poll(&mut self) -> Option<Bytes> {
         let after = self.waiting.front()?.after;
         if self.open.first().is_some_and(|open| *open <= after) {
@@ -105,15 +105,15 @@ impl Hold {
         self.waiting.front().map(|waiting| waiting.by)
     }
 
-    /// Whether others may lack what the client said last: something waits for longer than it would at a node that
-    /// they hear, or is not safe at one that was cut off until now.
+    /// Returns whether other nodes may lack the client's latest messages. This is true if a held
+    /// SACK is overdue, or if a message is unreplicated and `was_cut_off` is set.
     pub(crate) fn may_lose(&self, now: Instant, was_cut_off: bool) -> bool {
         let first = self.waiting.front();
         let is_late = |waiting: &Waiting| waiting.unheard || waiting.since + self.max < now;
         first.is_some_and(is_late) || was_cut_off && !self.open.is_empty()
     }
 
-    /// What is not safe by now is waited for no longer, unless this node may be cut off.
+    /// Stops waiting for messages whose hold time has expired, unless this node may be isolated.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         let reach = self.reach.as_ref();
         let is_heard = |since| reach.is_none_or(|reach| reach.is_confirmed_since(since));
@@ -137,7 +137,7 @@ impl Hold {
         }
     }
 
-    /// The association is gone, and its packets with it.
+    /// Drops all held packets when the association ends.
     pub(crate) fn clear(&mut self) {
         self.waiting.clear();
     }
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sack_waits_for_all_messages_before_it() {
+    fn sack_is_held_until_earlier_messages_are_replicated() {
         let now = crate::test_epoch();
         let mut hold = Hold::new(MAX, None);
         let sacks = [packet(SACK, 1), packet(SACK, 2)];
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_waits_for_ever() {
+    fn held_sack_is_released_on_timeout() {
         let now = crate::test_epoch();
         let mut hold = Hold::new(MAX, None);
         let sack = packet(SACK, 1);
@@ -193,7 +193,7 @@ mod tests {
         hold.handle_timeout(now + MAX);
         assert_eq!(polled(&mut hold), one);
         assert_eq!(hold.deadline(), Some(later + MAX));
-        // What is said too late is of no interest.
+        // Marking a message safe after its timeout has no effect.
         hold.take(1);
         hold.take(2);
         assert_eq!(polled(&mut hold), one);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_be_cut_off_acknowledges_nothing() {
+    fn hold_timeout_is_suspended_while_isolated() {
         let now = crate::test_epoch();
         let reach = Reachability::new(now);
         let mut hold = Hold::new(MAX, Some(reach.clone()));
@@ -213,7 +213,7 @@ mod tests {
         hold.handle_timeout(later + MAX);
         assert_eq!(polled(&mut hold), [] as [Bytes; 0]);
         assert_eq!(hold.deadline(), Some(later + MAX + LOOK));
-        // Who has it can be asked all the same.
+        // Replication still releases a SACK while the node is isolated.
         assert_eq!(
             (hold.give(), hold.pass(later + MAX, sack.clone())),
             (2, None)
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_cut_off_waits_for_as_long_again() {
+    fn hold_is_extended_by_the_duration_of_isolation() {
         let now = crate::test_epoch();
         let reach = Reachability::new(now);
         let mut hold = Hold::new(MAX, Some(reach.clone()));
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!((hold.give(), hold.pass(sent, sack.clone())), (1, None));
         assert!(
             !hold.may_lose(sent + MAX / 2, false),
-            "it is about to be safe"
+            "still within the hold time"
         );
         assert!(hold.may_lose(sent + MAX / 2, true));
         hold.handle_timeout(sent + MAX);
@@ -246,14 +246,14 @@ mod tests {
         hold.handle_timeout(back);
         assert!(
             hold.may_lose(back, false),
-            "what was said meanwhile is on its way"
+            "replication is still in flight"
         );
         assert_eq!(hold.deadline(), Some(back + MAX * 10));
         hold.handle_timeout(back + MAX * 10);
         assert_eq!(polled(&mut hold), std::slice::from_ref(&sack));
         assert!(!hold.may_lose(back + MAX * 10, true));
 
-        // For three seconds at most, and no longer than until others have it.
+        // The extension is at most three seconds, and ends when the message is replicated.
         let sent = back + MAX * 20;
         assert_eq!((hold.give(), hold.pass(sent, sack.clone())), (2, None));
         hold.handle_timeout(sent + MAX);

@@ -1,9 +1,9 @@
-//! What the client sends on an association that another node began, as the library expects it:
-//! TSNs and sequence numbers from their beginning, once it is known where the client stands.
+//! Translates the client's TSNs and SSNs on a restored association into those that rtc-sctp
+//! expects. Chunks are buffered until the client's lowest outstanding TSN is known.
 //!
 //! ```text
-//! client ─ DATA ─► search ─ held until found ─► settle ─► library
-//!                  (nothing is acknowledged)    (at the beginning of a message)
+//! client ─ DATA ─► search for the lowest TSN ─► align to a message start ─► rtc-sctp
+//!                  (buffered, unacknowledged)
 //! ```
 
 use std::time::{Duration, Instant};
@@ -14,57 +14,57 @@ use super::refill::{Refill, number_of};
 use super::search::{BufferedChunk, Search};
 use crate::peer::sctp::wire::{self, Chunk, Data, Packet, is_before};
 
-/// TSN that the library expects first.
+/// The client's initial TSN as seen by rtc-sctp.
 pub(super) const FIRST: u32 = 1 << 30;
-/// Streams of a client; it has three channels.
+/// Maximum number of tracked client streams. A client normally has three.
 const STREAMS_MAX: usize = 64;
-/// The client sends again after 3 s at the latest, or 4 s where it has waited for a node that was cut off. When
-/// data keeps coming and nothing comes twice for longer than this, the search has no end.
+/// Timeout for the TSN search. Clients retransmit within 3 s, or 4 s if the previous home was
+/// isolated, so a longer search will not succeed.
 const SEARCH_MAX: Duration = Duration::from_secs(8);
-/// A chunk that is missing for so long is not sent again: the former node had it and said so. Longer
-/// than the timers of LiveKit's SDKs, which end after 3 s at the latest.
+/// Timeout for a TSN gap. LiveKit's SDKs retransmit within 3 s, so the previous home must have
+/// acknowledged a chunk that is missing for longer.
 const GAP_MAX: Duration = Duration::from_secs(4);
-/// Such a chunk is found this soon, or was never there.
+/// Period after the TSN search in which a new gap can be due to the takeover.
 const GAP_WATCH: Duration = Duration::from_secs(10);
-/// Window that is advertised while the library has no say yet.
+/// Receive window in bytes that is advertised until rtc-sctp generates the SACKs.
 const WINDOW: u32 = 128 * 1024;
 
-/// Where the client stands.
+/// Progress in determining the client's base TSN for translation.
 enum Base {
-    /// Not known.
+    /// The client's lowest outstanding TSN is still unknown.
     Sought(Search),
-    /// The chunk with this TSN is the next, and may be in the middle of a message.
+    /// The next expected TSN is known, but may be in the middle of a message.
     Found(u32),
-    /// The library knows this TSN as [`FIRST`].
+    /// This TSN starts a message and is translated to [`FIRST`].
     Settled(u32),
 }
 
-/// The client's direction.
+/// Translation state for chunks from the client.
 pub(super) struct Inbound {
     base: Base,
-    /// Stream of the reliable messages, and the number up to which they have been passed on.
+    /// The reliable stream's id, and the last `DataPacket.sequence` already forwarded.
     reliable: Option<(u16, u32)>,
     held: BufferedChunk,
-    /// What the library takes for 0, on each ordered stream.
+    /// For each ordered stream, its id and the client SSN that is translated to 0.
     streams: Vec<(u16, u16)>,
-    /// All TSNs before it have come, once settled.
+    /// The client's next expected TSN. Valid once the base is `Settled`.
     next: u32,
-    /// Since when a chunk waits for the search to end, or for others after it.
+    /// The time since which chunks have been buffered.
     held_since: Option<Instant>,
     settled_at: Option<Instant>,
-    /// Fills gaps, for as long as there may be some of when the path changed.
+    /// Fills TSN gaps caused by the path change. Dropped after [`GAP_WATCH`].
     refill: Option<Refill>,
-    /// The cumulative TSN behind which something is missing, and since when.
+    /// The cumulative TSN before the current gap, and the time when the gap appeared.
     gap: Option<(u32, Instant)>,
-    /// To be acknowledged by us, as the library does not know of it.
+    /// Cumulative TSN to acknowledge for chunks that never reach rtc-sctp.
     acknowledge: Option<u32>,
-    /// Messages whose beginning the former node had.
+    /// Number of messages lost because their first fragments went to the previous home.
     torn: u64,
 }
 
 impl Inbound {
-    /// `floor`: the highest TSN that was surely acknowledged. `reliable`: the stream of the reliable
-    /// messages, and the number up to which they have been passed on.
+    /// Starts the search above `floor`, the highest TSN known to be acknowledged. `reliable` has
+    /// the reliable stream's id and the last `DataPacket.sequence` already forwarded.
     pub(super) fn new(floor: u32, reliable: Option<(u16, u32)>) -> Self {
         Self {
             base: Base::Sought(Search::new(floor)),
@@ -81,12 +81,12 @@ impl Inbound {
         }
     }
 
-    /// Messages of which only the end came.
+    /// Returns the number of messages of which only the last fragments arrived.
     pub(super) const fn torn(&self) -> u64 {
         self.torn
     }
 
-    /// The SACK that is due, with the cumulative TSN.
+    /// Returns the value of the pending SACK chunk, if any.
     pub(super) fn take_acknowledgement(&mut self) -> Option<[u8; 12]> {
         let cumulative = self.acknowledge.take()?;
         let mut value = [0; 12];
@@ -95,7 +95,7 @@ impl Inbound {
         Some(value)
     }
 
-    /// Takes a DATA chunk: into `out`, or among the held ones.
+    /// Translates a DATA chunk into `out`, or buffers it.
     pub(super) fn take_data(&mut self, now: Instant, chunk: &Chunk<'_>, out: &mut Packet) {
         let Some(data) = Data::of(chunk) else {
             return;
@@ -109,7 +109,7 @@ impl Inbound {
         let is_new = match &self.base {
             Base::Sought(search) if !search.is_plausible(data.tsn) => return,
             Base::Found(next) if is_before(data.tsn, *next) => {
-                // Swallowed before; the client has not heard of it.
+                // This chunk was discarded earlier, and the client missed the SACK.
                 self.acknowledge = Some(next.wrapping_sub(1));
                 return;
             }
@@ -127,8 +127,8 @@ impl Inbound {
         self.settle(now);
     }
 
-    /// Writes a chunk as the library knows it, and whatever fills a gap now that it is there. False if
-    /// it cannot have it yet.
+    /// Writes the translated chunk to `out`, followed by any chunks that now fill a gap. Returns
+    /// false if the chunk cannot be translated yet.
     fn give(&mut self, data: &Data, chunk: &Chunk<'_>, out: &mut Packet) -> bool {
         let next = self.next;
         let Some(place) = self.place(data) else {
@@ -148,7 +148,7 @@ impl Inbound {
         true
     }
 
-    /// Fills gaps from place `next` on.
+    /// Fills TSN gaps, starting at `next`, which is relative to the base TSN `first`.
     fn refill_gaps(&mut self, refill: &mut Refill, next: u32, first: u32, out: &mut Packet) {
         let mut next = refill.advance(next);
         loop {
@@ -157,7 +157,7 @@ impl Inbound {
             if chunks.is_empty() {
                 return;
             }
-            tracing::debug!(count = chunks.len(), "what was sent again fills a gap");
+            tracing::debug!(count = chunks.len(), "filled a TSN gap from replayed messages");
             for bytes in chunks {
                 if let Some((chunk, data)) = Data::parse(&bytes)
                     && let Some(place) = self.place(&data)
@@ -174,7 +174,7 @@ impl Inbound {
         }
     }
 
-    /// Takes a FORWARD TSN: the client gave up what is before.
+    /// Handles a FORWARD TSN chunk, with which the client abandons earlier data.
     pub(super) fn take_forward(&mut self, now: Instant, chunk: &Chunk<'_>, out: &mut Packet) {
         let Some(cumulative) = chunk.u32(4) else {
             return;
@@ -209,7 +209,8 @@ impl Inbound {
         }
     }
 
-    /// Streams of a FORWARD TSN as the library knows them; those that it does not begin behind it.
+    /// Returns the translated (stream, SSN) pairs of a FORWARD TSN. An unknown stream is omitted,
+    /// and starts after the skipped SSN.
     fn learn_skipped(&mut self, chunk: &Chunk<'_>) -> Vec<(u16, u16)> {
         let mut known = Vec::new();
         for at in (8..chunk.bytes.len()).step_by(4) {
@@ -224,7 +225,7 @@ impl Inbound {
         known
     }
 
-    /// The client begins these streams anew; all of them if there are none.
+    /// Handles the client's reset of the streams `ids`, or of all streams if `ids` is empty.
     pub(super) fn reset(&mut self, ids: &[u16]) {
         let is_reset = |refill: &mut Refill| ids.is_empty() || ids.contains(&refill.stream());
         self.refill.take_if(is_reset);
@@ -240,7 +241,7 @@ impl Inbound {
         }
     }
 
-    /// What is added to the client's TSNs; `None` before that is known.
+    /// Returns the offset to add to the client's TSNs, once it is known.
     pub(super) const fn offset(&self) -> Option<u32> {
         match self.base {
             Base::Settled(first) => Some(FIRST.wrapping_sub(first)),
@@ -248,13 +249,13 @@ impl Inbound {
         }
     }
 
-    /// Takes note of an acknowledgement on its way to the client.
+    /// Records a SACK that is sent to the client.
     pub(super) fn note_sack(&mut self, now: Instant, cumulative: u32, has_gaps: bool) {
         let next = cumulative.wrapping_add(1);
         if is_before(self.next, next) {
             self.next = next;
         }
-        // What was lost as the path changed has come by now.
+        // Chunks lost during the path change have been retransmitted by now.
         if self.settled_at.is_some_and(|at| now >= at + GAP_WATCH) {
             self.refill = None;
         }
@@ -265,7 +266,7 @@ impl Inbound {
         }
     }
 
-    /// Takes the held chunks that the library can have now.
+    /// Moves the buffered chunks that can now be translated into `inbox`.
     pub(super) fn take_held(&mut self, tag: u32, inbox: &mut impl Extend<Bytes>) {
         if self.held.is_empty() || !matches!(self.base, Base::Settled(_)) {
             return;
@@ -294,10 +295,10 @@ impl Inbound {
         [search, held, gap].into_iter().flatten().min()
     }
 
-    /// Lets time pass.
+    /// Handles the search and gap timers.
     ///
     /// # Errors
-    /// Why it does not go on like this.
+    /// Returns the reason why the association must be restarted.
     pub(super) fn handle_timeout(&mut self, now: Instant) -> Result<(), &'static str> {
         if let Base::Sought(search) = &mut self.base
             && let Some(lowest) = search.handle_timeout(now, &self.held)
@@ -309,26 +310,26 @@ impl Inbound {
             .held_since
             .is_some_and(|since| now >= since + SEARCH_MAX)
         {
-            return Err("the client's numbers do not become clear");
+            return Err("timed out searching for the client's TSN");
         }
         if self
             .watched_gap()
             .is_some_and(|since| now >= since + GAP_MAX)
         {
-            return Err("the client does not send again what is missing");
+            return Err("the client did not retransmit a missing chunk");
         }
         Ok(())
     }
 
-    /// Since when something is missing that the former node may have had.
+    /// Returns the start time of the current gap, if the takeover may have caused it.
     fn watched_gap(&self) -> Option<Instant> {
         let (_, since) = self.gap?;
         let until = self.settled_at? + GAP_WATCH;
         (since < until).then_some(since)
     }
 
-    /// Begins where a message does. What is left of one before that is no good to anybody, and is
-    /// acknowledged so that the client goes on.
+    /// Advances the base TSN to the next message boundary. The fragments before it cannot be
+    /// reassembled, so they are acknowledged and discarded.
     fn settle(&mut self, now: Instant) {
         let Base::Found(mut next) = self.base else {
             return;
@@ -347,7 +348,7 @@ impl Inbound {
                 self.torn += 1;
                 tracing::warn!(
                     stream = data.stream,
-                    "another node had the beginning of a message"
+                    "dropped a message truncated by the takeover"
                 );
                 break true;
             }
@@ -362,7 +363,7 @@ impl Inbound {
                 found,
                 next,
                 held = self.held.len(),
-                "the client's place is known"
+                "found the client's base TSN"
             );
             self.next = next;
             self.settled_at = Some(now);
@@ -372,9 +373,9 @@ impl Inbound {
         };
     }
 
-    /// Whether all reliable messages before this one have been passed on, and so whatever may come
-    /// before it on the wire is not missed. SDKs send messages again of their own accord, some of them behind a
-    /// newer one: then the first sending of this one has a lower TSN than both, and is yet to come.
+    /// Returns whether all reliable messages before this one were already forwarded, so that lower
+    /// TSNs can be skipped. Returns false for an SDK replay that follows a newer message, because
+    /// its original is still outstanding.
     fn follows(&self, data: &Data, chunk: &Chunk<'_>) -> bool {
         let Some((stream, passed)) = self.reliable else {
             return false;
@@ -401,8 +402,8 @@ impl Inbound {
         self.held.insert(tsn, Bytes::copy_from_slice(chunk.bytes))
     }
 
-    /// Where a chunk goes in the library's numbers. A stream's first ordered message must be the next
-    /// of all, or one before it might still come.
+    /// Translates a chunk's TSN and SSN. Returns `None` if a stream's first ordered chunk arrives
+    /// out of TSN order, because a lower SSN may follow.
     fn place(&mut self, data: &Data) -> Option<Place> {
         let tsn = data.tsn.wrapping_add(self.offset()?);
         let is_next = data.tsn == self.next;
@@ -410,7 +411,7 @@ impl Inbound {
         let ssn = match self.stream(data.stream) {
             _ if !data.is_ordered() => data.ssn,
             Some(offset) => data.ssn.wrapping_sub(offset),
-            // Only its TSN counts: it came before.
+            // The chunk is a duplicate by its TSN, so its SSN is irrelevant.
             None if is_old => data.ssn,
             None if is_next => {
                 self.learn(data.stream, data.ssn);
@@ -436,7 +437,7 @@ impl Inbound {
     }
 }
 
-/// A chunk's numbers for the library.
+/// A DATA chunk's TSN and SSN as seen by rtc-sctp.
 struct Place {
     tsn: u32,
     ssn: u16,

@@ -1,32 +1,33 @@
-//! What the library sends on an association that another node began, in the numbers that the client
-//! expects: far enough beyond what the other node can have used.
+//! Translates outgoing TSNs and SSNs on a restored association. They skip ahead of all values that
+//! the previous home may have used since its last checkpoint.
 
 use std::cmp::Ordering;
 
 use super::tracker::AssociationState;
 use crate::peer::sctp::wire::{self, Chunk, Data, Packet};
 
-/// How far TSNs go on beyond the checkpoint: farther than a node sends between two checkpoints, and
-/// less than the 100,000 that dcsctp lets a TSN be ahead.
+/// Number of TSNs skipped after the checkpoint. It exceeds a node's traffic between two
+/// checkpoints, and stays within the 100,000 that dcsctp accepts.
 const TSN_SKIP: u32 = 1 << 16;
-/// The same for a stream's sequence numbers, of which half the circle counts as ahead.
+/// Number of SSNs skipped per stream. It must stay below half of the 16-bit range.
 const SSN_SKIP: u16 = 1 << 14;
 
-/// Our direction.
+/// Translation state for chunks to the client.
 pub(super) struct Outbound {
     /// Our first TSN.
     start: u32,
-    /// Skips of earlier nodes that the client may have missed.
+    /// Number of TSN skips by previous homes that the client may have missed.
     pending_skips: u16,
     tsn: u32,
-    /// Number of the first message, on each stream that the client has.
+    /// Stream id and first SSN of each restored stream.
     streams: Vec<(u16, u16)>,
-    /// Of RE-CONFIG requests.
+    /// Offset added to the sequence numbers of our RE-CONFIG requests.
     request: u32,
 }
 
 impl Outbound {
-    /// `initial`: the library's first TSN, and the number of its first request.
+    /// Computes the offsets from `initial`, rtc-sctp's initial TSN and first RE-CONFIG request
+    /// number.
     pub(super) fn new(
         state: &AssociationState,
         ids: impl Iterator<Item = u16>,
@@ -44,7 +45,7 @@ impl Outbound {
         }
     }
 
-    /// Marks in a ledger what is skipped.
+    /// Records the skipped TSNs and SSNs in `state`.
     pub(super) fn skip(&self, state: &mut AssociationState) {
         state.sent = self.skipped_to(0);
         state.pending_skips = state.pending_skips.saturating_add(1);
@@ -53,12 +54,12 @@ impl Outbound {
         }
     }
 
-    /// Tells the client to wait for nothing before our first TSN.
+    /// Writes FORWARD TSN chunks that advance the client to our first TSN.
     ///
-    /// The first step leads to the last data that was sent, as the client may be a whole window behind.
-    /// Then each pending skip gets a step, because two skips together pass the limits of [`TSN_SKIP`] and [`SSN_SKIP`].
-    /// The client ignores steps that it has taken (RFC 3758 §3.6), and acknowledges them without delay.
-    /// That is why the last step is there twice.
+    /// The first chunk advances to the last data sent, because the client may be a whole window
+    /// behind. Each pending skip then gets its own chunk, because two skips together exceed the
+    /// limits of [`TSN_SKIP`] and [`SSN_SKIP`]. The last chunk is duplicated, because the client
+    /// acknowledges an outdated FORWARD TSN without delay (RFC 3758 §3.6).
     pub(super) fn write_skip(&self, packet: &mut Packet) {
         let last_data = self.skipped_to(self.pending_skips + 1);
         packet.push(wire::FORWARD_TSN, &last_data.to_be_bytes());
@@ -73,13 +74,14 @@ impl Outbound {
         }
     }
 
-    /// The last used TSN, `back` skips before the end of ours. A node sends no data while its skip is pending.
+    /// Returns the last TSN of our skip, or of the one `back` skips earlier. Skips are contiguous,
+    /// because a node sends no data while its skip is pending.
     fn skipped_to(&self, back: u16) -> u32 {
         let skipped = u32::from(back) * (TSN_SKIP - 1);
         self.start.wrapping_sub(1).wrapping_sub(skipped)
     }
 
-    /// Where the client is that acknowledges this, compared to just behind the skip.
+    /// Compares the client's cumulative TSN ack with the last skipped TSN.
     pub(super) fn compare_to_skip(&self, cumulative: u32) -> Ordering {
         let skipped = self.skipped_to(0);
         if cumulative == skipped {
@@ -91,17 +93,17 @@ impl Outbound {
         }
     }
 
-    /// What is taken off TSNs that the client acknowledges.
+    /// Returns the offset from rtc-sctp's outgoing TSNs to those on the wire.
     pub(super) const fn offset(&self) -> u32 {
         self.tsn
     }
 
-    /// What is added to the numbers of our requests.
+    /// Returns the offset added to the sequence numbers of our RE-CONFIG requests.
     pub(super) const fn request_offset(&self) -> u32 {
         self.request
     }
 
-    /// The first number of a stream; streams that the client did not have begin at 0.
+    /// Returns a stream's first SSN, which is 0 unless the stream was restored.
     fn first(&self, stream: u16) -> u16 {
         let mut streams = self.streams.iter();
         streams
@@ -109,7 +111,7 @@ impl Outbound {
             .map_or(0, |(_, first)| *first)
     }
 
-    /// These streams begin anew.
+    /// Restarts the SSNs of the streams `ids` at 0, or of all streams if `ids` is empty.
     pub(super) fn reset(&mut self, ids: &[u16]) {
         self.streams
             .retain(|(id, _)| !ids.is_empty() && !ids.contains(id));

@@ -1,11 +1,9 @@
-//! Fills gaps on the stream of reliable messages with what the client's SDK sends again behind them.
+//! Fills TSN gaps on the reliable stream from messages that the client's SDK replays.
 //!
-//! What the client sent while its path changed may be lost, and its SCTP sends a chunk that it sent
-//! twice already only when its timer ends. RFC 9260 §6.3.3 lets that double with each packet that the
-//! dead node did not answer, and nobody but the client can end it sooner. But an SDK that resumes sends
-//! its messages again of its own accord, under their old numbers and new TSNs, and those come at once. So
-//! the library is given a chunk of the gap made from such a copy; whoever takes the messages drops what
-//! comes twice by its number.
+//! Chunks lost during a takeover may be retransmitted late, because the client's RTO doubled at
+//! each timeout (RFC 9260 §6.3.3). But a resuming SDK at once replays its messages, with new TSNs
+//! and their original `DataPacket.sequence` numbers. This module builds the missing chunks from
+//! these copies. The consumer of the messages drops duplicates by their number.
 //!
 //! ```text
 //! TSN      7   8   9  10  11  12  13
@@ -19,33 +17,34 @@ use bytes::Bytes;
 use crate::peer::sctp::message;
 use crate::peer::sctp::wire::{self, Chunk, Data};
 
-/// Chunks behind a gap that are looked at; where there are more, the client's timer is waited for.
+/// Maximum number of chunks tracked after a gap. Beyond it, the gap is left to SCTP retransmission.
 const BEHIND_MAX: usize = 512;
 
-/// The stream of the reliable messages. Places are TSNs counted from the one where the client stood.
+/// Gap-filling state of the reliable stream. A position is a TSN relative to the client's base TSN.
 pub(super) struct Refill {
     stream: u16,
-    /// Highest number of those that came without a gap. None after a message of several chunks, which
-    /// shows its number in none of them.
+    /// Highest `DataPacket.sequence` received before the first gap. `None` after a fragmented
+    /// message, whose sequence is not parsed.
     number: Option<u32>,
-    /// As `number`, and it stays.
+    /// Highest known `DataPacket.sequence` before the first gap. A fragmented message does not
+    /// clear it.
     last_number: u32,
-    /// Sequence number of the stream's next message; none in the middle of one.
+    /// SSN of the stream's next message, or `None` in the middle of a fragmented message.
     ssn: Option<u16>,
-    /// Behind the first gap, by place.
+    /// Chunks received after the first gap, by relative TSN.
     behind: BTreeMap<u32, Seen>,
 }
 
-/// A chunk behind a gap.
+/// A chunk received after a TSN gap.
 struct Seen {
-    /// Of the stream's chunks.
+    /// The DATA header, if the chunk belongs to the reliable stream.
     data: Option<Data>,
-    /// Of those that are whole messages.
+    /// The `DataPacket.sequence` and chunk bytes, if the message is unfragmented.
     message: Option<(u32, Bytes)>,
 }
 
 impl Refill {
-    /// `passed`: the number up to which messages were passed on before.
+    /// Starts after `passed`, the last `DataPacket.sequence` already forwarded.
     pub(super) const fn new(stream: u16, passed: u32) -> Self {
         Self {
             stream,
@@ -60,8 +59,8 @@ impl Refill {
         self.stream
     }
 
-    /// Takes note of a chunk at its place, that of the first that was missing or behind it. False if
-    /// there is too much to be looked at.
+    /// Records a chunk at the relative TSN `place`, which must not precede the first gap. Returns
+    /// false if too many chunks are tracked.
     pub(super) fn note(&mut self, place: u32, data: &Data, chunk: &Chunk<'_>) -> bool {
         let is_ours = data.stream == self.stream && data.is_ordered();
         let number = is_ours.then(|| number_of(data, chunk)).flatten();
@@ -73,7 +72,7 @@ impl Refill {
         self.behind.len() <= BEHIND_MAX
     }
 
-    /// All places before `next` have come. Gives the first that has not.
+    /// Returns the first missing relative TSN, given that all before `next` have arrived.
     pub(super) fn advance(&mut self, mut next: u32) -> u32 {
         while let Some(first) = self.behind.first_entry() {
             if *first.key() > next {
@@ -86,14 +85,14 @@ impl Refill {
         next
     }
 
-    /// Takes a chunk that came without a gap before it.
+    /// Updates the expected SSN and message sequence from an in-order chunk.
     fn count(&mut self, seen: &Seen) {
         let Some(data) = &seen.data else {
             return;
         };
         self.ssn = data.ends().then(|| data.ssn.wrapping_add(1));
         match &seen.message {
-            // A first sending: all later numbers are yet to come. What is sent again has lower ones.
+            // A higher sequence marks an original transmission. Replays have lower ones.
             Some((number, _)) if *number > self.last_number => {
                 self.last_number = *number;
                 self.number = Some(*number);
@@ -103,8 +102,8 @@ impl Refill {
         }
     }
 
-    /// Chunks that fill the first gap, which begins at place `next`; none if not all of it can be.
-    /// `first` is the TSN of place 0.
+    /// Returns chunks that fill the whole gap at `next`, or none if a copy is missing. `next` is
+    /// relative to the base TSN `first`.
     pub(super) fn fill(&self, next: u32, first: u32) -> Vec<Vec<u8>> {
         self.try_fill(next, first).unwrap_or_default()
     }
@@ -116,7 +115,7 @@ impl Refill {
         let is_missing = |place: &u32| !self.behind.contains_key(place);
         let missing = (next..end).filter(is_missing).take(BEHIND_MAX);
         let missing: Vec<u32> = missing.collect();
-        // As many chunks as messages: each of them is one, and of this stream.
+        // If the TSN and SSN gaps are equal, each missing chunk is a whole message of this stream.
         let messages = usize::from(after.ssn.wrapping_sub(ssn));
         if !after.begins() || missing.is_empty() || missing.len() != messages {
             return None;
@@ -127,8 +126,8 @@ impl Refill {
             .filter_map(|seen| seen.message.as_ref());
         let copies: BTreeMap<u32, &Bytes> =
             copies.map(|(number, chunk)| (*number, chunk)).collect();
-        // Their numbers go on from the last, as far as they were not sent again themselves; then lower
-        // ones would do. Either way nothing is left out.
+        // Assume that the missing messages have the next consecutive sequences. If some were
+        // replays, this only adds duplicates and omits no message.
         let chunks = missing.iter().zip(0_u16..).zip(number.checked_add(1)?..);
         let chunks = chunks.map(|((place, at), number)| {
             let mut chunk = copies.get(&number)?.to_vec();
@@ -140,7 +139,7 @@ impl Refill {
     }
 }
 
-/// Number of the message that a chunk holds as a whole.
+/// Returns the `DataPacket.sequence` of an unfragmented DATA chunk.
 pub(super) fn number_of(data: &Data, chunk: &Chunk<'_>) -> Option<u32> {
     let payload = chunk.bytes.get(Data::PAYLOAD_AT..).unwrap_or_default();
     let is_whole = data.begins() && data.ends();
@@ -156,11 +155,11 @@ mod tests {
     const FIRST_SSN: u16 = u16::MAX;
     const WHOLE: u8 = wire::BEGIN | wire::END;
 
-    /// What a client sends, and what comes of it.
+    /// Feeds chunks to a `Refill` and records the chunks that it builds.
     struct Wire {
         refill: Refill,
         next: u32,
-        /// Numbers of what fills gaps, by place and sequence number counted from the first.
+        /// Relative TSN, relative SSN and message sequence of each chunk that filled a gap.
         filled: Vec<(u32, u16, u32)>,
     }
 
@@ -179,12 +178,12 @@ mod tests {
             bytes.extend(stream.to_be_bytes());
             bytes.extend(FIRST_SSN.wrapping_add(ssn).to_be_bytes());
             bytes.extend([0, 0, 0, 53, 0x80, 1, number]);
-            let (chunk, data) = Data::parse(&bytes).expect("is one");
+            let (chunk, data) = Data::parse(&bytes).expect("valid DATA chunk");
             assert!(self.refill.note(place, &data, &chunk));
             self.next = self.refill.advance(self.next);
             for bytes in self.refill.fill(self.next, FIRST) {
-                let (chunk, data) = Data::parse(&bytes).expect("is one");
-                let number = number_of(&data, &chunk).expect("is whole");
+                let (chunk, data) = Data::parse(&bytes).expect("valid DATA chunk");
+                let number = number_of(&data, &chunk).expect("unfragmented message");
                 let place = data.tsn.wrapping_sub(FIRST);
                 self.filled
                     .push((place, data.ssn.wrapping_sub(FIRST_SSN), number));
@@ -193,14 +192,14 @@ mod tests {
             self.next = self.refill.advance(self.next);
         }
 
-        /// A numbered message; the sequence number is the place.
+        /// Receives an unfragmented message whose relative SSN equals its relative TSN.
         fn say(&mut self, place: u32, number: u8) {
             self.come(place, STREAM, place as u16, WHOLE, number);
         }
     }
 
     #[test]
-    fn a_gap_is_filled_once_all_of_it_was_sent_again() {
+    fn gap_is_filled_once_all_its_messages_are_replayed() {
         let mut wire = Wire::new(30);
         wire.say(0, 31);
         wire.say(3, 34);
@@ -209,7 +208,7 @@ mod tests {
         wire.say(5, 33);
         assert_eq!(wire.filled, [(1, 1, 32), (2, 2, 33)]);
         assert_eq!(wire.next, 6);
-        // One more, and a chunk of another stream in the middle, which came.
+        // A second gap, followed by a chunk of another stream.
         wire.come(8, 7, 0, WHOLE | wire::UNORDERED, 99);
         wire.come(9, STREAM, 8, WHOLE, 37);
         wire.come(10, STREAM, 9, WHOLE, 35);
@@ -219,10 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lost_with_its_copies_is_filled_as_well() {
+    fn gap_that_includes_a_lost_replay_is_filled() {
         let mut wire = Wire::new(0);
         wire.say(0, 1);
-        // 2 and 3 are lost, and 2 when it was sent again; then comes what is new.
+        // Messages 2 and 3 and the first replay of 2 are lost.
         wire.say(4, 3);
         wire.say(5, 4);
         assert_eq!(wire.filled, []);
@@ -231,13 +230,13 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_of_another_kind_is_left_to_the_client() {
+    fn gap_with_ambiguous_contents_is_not_filled() {
         // A chunk of another stream is missing.
         let mut wire = Wire::new(0);
         wire.say(0, 1);
         wire.come(2, STREAM, 1, WHOLE, 2);
         wire.come(3, STREAM, 2, WHOLE, 2);
-        // Of a message of several chunks the end is missing, the middle, the beginning.
+        // A fragmented message is incomplete.
         for (came, flags) in [(1, wire::BEGIN), (1, 0), (2, wire::END)] {
             let mut wire = Wire::new(0);
             wire.say(0, 1);
@@ -246,7 +245,7 @@ mod tests {
             wire.come(4, STREAM, 3, WHOLE, 2);
             assert_eq!(wire.filled, [], "{came} {flags}");
         }
-        // A message of several chunks came before, so that nobody knows where the numbers stand.
+        // A fragmented message precedes the gap, so the last message sequence is unknown.
         let mut later = Wire::new(0);
         later.say(0, 1);
         later.come(1, STREAM, 1, wire::BEGIN, 0);
@@ -254,7 +253,7 @@ mod tests {
         later.come(4, STREAM, 3, WHOLE, 4);
         later.come(5, STREAM, 4, WHOLE, 2);
         later.come(6, STREAM, 5, WHOLE, 3);
-        // Messages without numbers.
+        // The messages have no `DataPacket.sequence`.
         let mut bare = Wire::new(0);
         bare.say(0, 0);
         bare.say(2, 0);
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_after_a_long_message_counts_again() {
+    fn gap_filling_resumes_after_a_fragmented_message() {
         let mut wire = Wire::new(0);
         wire.say(0, 1);
         wire.come(1, STREAM, 1, wire::BEGIN, 0);
@@ -277,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_an_end_to_what_is_looked_at() {
+    fn tracked_chunks_are_bounded() {
         let mut refill = Refill::new(STREAM, 0);
         let bytes = [
             wire::DATA,
@@ -297,7 +296,7 @@ mod tests {
             0,
             53,
         ];
-        let (chunk, data) = Data::parse(&bytes).expect("is one");
+        let (chunk, data) = Data::parse(&bytes).expect("valid DATA chunk");
         let places = 1..=BEHIND_MAX as u32 + 1;
         let taken = places.take_while(|place| refill.note(*place, &data, &chunk));
         assert_eq!(taken.count(), BEHIND_MAX);

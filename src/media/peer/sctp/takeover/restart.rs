@@ -1,9 +1,8 @@
-//! Begins anew, from this side, an association that the client believes to be up because it had it
-//! with another node. RFC 9260 §5.2: the client takes the unexpected INIT for a restart, keeps its
-//! channels open, and starts their numbers anew.
+//! Restarts an association that the client established with its previous home. On the unexpected
+//! INIT, the client resets its sequence numbers and keeps its channels open (RFC 9260 §5.2).
 //!
-//! The library's first repetition of an unanswered packet comes after a second, which everybody who
-//! sends data would notice; here the packets of the handshake are repeated sooner.
+//! rtc-sctp's first retransmission takes a second, which would stall data noticeably. This module
+//! retransmits handshake packets sooner.
 
 use std::time::{Duration, Instant};
 
@@ -15,20 +14,20 @@ use crate::peer::sctp::{
     CHANNELS, PEER, PreviousAssociation, Sctp, Session, contain, transport_config,
 };
 
-/// The stream id that no data channel has (RFC 8832 §3).
+/// The reserved stream id (RFC 8832 §3).
 const NO_STREAM: u16 = u16::MAX;
-/// First repetition; the time doubles with each.
+/// Initial retransmission timeout of the handshake. It doubles with each retransmission.
 const REPEAT_MIN: Duration = Duration::from_millis(150);
-/// From here on the library's own timer is as good.
+/// Maximum retransmission timeout. Beyond it, rtc-sctp's own timer is sufficient.
 const REPEAT_MAX: Duration = Duration::from_secs(1);
 
-/// An association to begin, or being begun.
+/// An association restart that is planned or in progress.
 pub(crate) struct AssociationRestart {
     /// Stream of each channel that is open at the client.
     streams: [Option<u16>; CHANNELS.len()],
-    /// The association, once there is one.
+    /// Handle of the new association, once its handshake has started.
     handle: Option<AssociationHandle>,
-    /// Its packets that wait for an answer.
+    /// The last handshake packets, kept for retransmission.
     unanswered: Vec<Bytes>,
     repeat: Option<(Instant, Duration)>,
 }
@@ -37,7 +36,7 @@ impl AssociationRestart {
     pub(crate) fn new(channels: &[(Channel, u16)]) -> Self {
         let mut streams = [None; CHANNELS.len()];
         for (channel, id) in channels {
-            // What the client says is not to be trusted: each stream serves one channel.
+            // The ids come from the client, so ignore reserved and duplicate ones.
             if *id != NO_STREAM && !streams.contains(&Some(*id)) {
                 streams[*channel as usize].get_or_insert(*id);
             }
@@ -50,12 +49,12 @@ impl AssociationRestart {
         }
     }
 
-    /// Whether this association is the one that was begun here.
+    /// Returns whether this restart initiated the association `handle`.
     pub(crate) fn is_by(&self, handle: AssociationHandle) -> bool {
         self.handle == Some(handle)
     }
 
-    /// Channels with their streams.
+    /// Returns the client's open channels and their stream ids.
     pub(crate) fn channels(&self) -> Vec<(Channel, u16)> {
         CHANNELS
             .into_iter()
@@ -68,7 +67,8 @@ impl AssociationRestart {
         self.repeat.map(|(at, _)| at)
     }
 
-    /// Notes what an association has sent.
+    /// Stores sent handshake packets and starts the retransmission timer, if `handle` belongs to
+    /// this restart.
     pub(crate) fn sent<'a>(
         &mut self,
         now: Instant,
@@ -81,7 +81,7 @@ impl AssociationRestart {
         }
     }
 
-    /// The packets, if it is time to repeat them.
+    /// Returns the packets that are due for retransmission.
     fn take_due(&mut self, now: Instant) -> &[Bytes] {
         let Some((_, after)) = self.repeat.take_if(|(at, _)| *at <= now) else {
             return &[];
@@ -93,8 +93,8 @@ impl AssociationRestart {
 }
 
 impl Sctp {
-    /// The client has these channels open on an association that is not known here, but for where it
-    /// stood at the former node.
+    /// Records the channels that the client has open after a takeover, and the previous home's
+    /// association state if available.
     pub(crate) fn restore_channels(
         &mut self,
         channels: &[(Channel, u16)],
@@ -104,8 +104,8 @@ impl Sctp {
         self.resumable = former.filter(|former| former.state.is_restorable());
     }
 
-    /// Packets reach the client from now on: goes on with the association that waits for this, or
-    /// begins it anew.
+    /// Restores or restarts the association after a takeover. Called once packets can reach the
+    /// client.
     pub(crate) fn begin(&mut self, now: Instant) {
         let Some(restart) = &self.restart else {
             return;
@@ -123,7 +123,7 @@ impl Sctp {
         self.restart_association(now);
     }
 
-    /// The client has an association and is to begin it anew.
+    /// Sends an INIT to restart the client's existing association.
     pub(crate) fn restart_association(&mut self, now: Instant) {
         let Some(restart) = &mut self.restart else {
             return;
@@ -141,7 +141,7 @@ impl Sctp {
             handle,
             association: Box::new(association),
         });
-        // It only collects the first packet.
+        // This call only collects the INIT packet.
         let _ = self.drive(now);
     }
 

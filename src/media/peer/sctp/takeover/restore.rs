@@ -1,11 +1,10 @@
-//! Goes on with an association that another node began, so that nothing is lost: the client sends
-//! again whatever the other node did not acknowledge, and notices nothing else.
+//! Restores the previous home's association without data loss. The client only has to retransmit
+//! its unacknowledged chunks.
 //!
-//! The library cannot be given the state of an association. It is led through a handshake with a
-//! client that does not exist, and from then on every packet is translated between its numbers and
-//! those of the real client (`outbound`, `inbound`). The client is told to skip our numbers that the
-//! former node may have used (FORWARD TSN, RFC 3758); when it has, the association is ours. If any of
-//! it fails, the association is begun anew (`restart`).
+//! rtc-sctp cannot import association state, so it performs a handshake with a synthetic peer.
+//! `outbound` and `inbound` then translate the sequence numbers of each packet. A FORWARD TSN (RFC
+//! 3758) makes the client skip all numbers that the previous home may have used. The restore
+//! completes when the client acknowledges this skip. Any failure falls back to `restart`.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -27,66 +26,68 @@ use crate::peer::sctp::{
     contain, transport_config,
 };
 
-/// First repetition of an unanswered skip; the time doubles with each.
+/// Initial retransmission timeout of the FORWARD TSN. It doubles with each retransmission.
 const REPEAT_MIN: Duration = Duration::from_millis(150);
-/// A client that has not answered by then does not know the association or will not skip.
+/// Timeout for the client to acknowledge the FORWARD TSN, after which the association is restarted.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Packets that wait for the library while the client has not accepted; more are lost.
+/// Maximum number of packets queued for rtc-sctp until the restore completes. Further packets are
+/// dropped.
 const INBOX_MAX: usize = 512;
-/// Parameters of the forged INIT ACK: RE-CONFIG and FORWARD TSN are known, and a cookie.
+/// Parameters of the synthetic INIT ACK: Supported Extensions (RE-CONFIG, FORWARD TSN) and a State
+/// Cookie.
 const PARAMETERS: [u8; 16] = [
     0x80, 0x08, 0, 6, 130, 192, 0, 0, //
     0, 7, 0, 8, 0, 0, 0, 0,
 ];
 
-/// What follows from a packet or from time.
+/// The result of handling a packet or timeout on a restored association.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
-    /// Nothing but what is in the queues.
+    /// No state change. Packets may have been queued.
     Continue,
-    /// The client has accepted us: the association can be used.
+    /// The client acknowledged the FORWARD TSN, so the association is usable.
     Accepted,
-    /// It does not work: begin anew.
+    /// The restore failed for the given reason, and the association must be restarted.
     Restart(&'static str),
 }
 
-/// What is known of an association that another node began.
+/// The data needed to restore the previous home's association.
 #[derive(Clone, Debug)]
 pub(crate) struct PreviousAssociation {
-    /// Where it stood at the last checkpoint.
+    /// The association state at the last checkpoint.
     pub(crate) state: AssociationState,
-    /// Number of the client's reliable messages up to which all nodes have them.
+    /// The `DataPacket.sequence` up to which all nodes have the client's reliable messages.
     pub(crate) sequence: u32,
 }
 
-/// The client has not accepted yet.
+/// A restore that waits for the client to acknowledge the FORWARD TSN.
 struct Trial {
     session: Session,
     repeat: Option<(Instant, Duration)>,
     until: Instant,
 }
 
-/// An association that goes on here.
+/// An association restored from the previous home's snapshot.
 pub(crate) struct RestoredAssociation {
     channels: Vec<(Channel, u16)>,
     handle: AssociationHandle,
-    /// Tag of packets to the library.
+    /// Verification tag that rtc-sctp expects.
     library_tag: u32,
-    /// Tags on the wire.
+    /// Verification tag of packets from the client.
     our_tag: u32,
     client_tag: u32,
     trial: Option<Trial>,
     outbound: Outbound,
     inbound: Inbound,
-    /// For the library.
+    /// Translated packets for rtc-sctp.
     inbox: VecDeque<Bytes>,
-    /// For the client.
+    /// Packets to send to the client.
     outbox: VecDeque<Bytes>,
 }
 
 impl RestoredAssociation {
-    /// Begins; the skip is in the outbox. The second part is where the association stands then.
-    /// `None` if the library does not play along.
+    /// Starts the restore and queues the FORWARD TSN. Also returns the association state after that
+    /// skip. Returns `None` if the synthetic handshake fails.
     pub(crate) fn begin(
         now: Instant,
         former: PreviousAssociation,
@@ -141,12 +142,12 @@ impl RestoredAssociation {
         &self.channels
     }
 
-    /// The library's end, once the client has accepted; or when nothing comes of it.
+    /// Takes the rtc-sctp association when the restore completes or fails.
     pub(crate) fn take_session(&mut self) -> Option<Session> {
         self.trial.take().map(|trial| trial.session)
     }
 
-    /// Messages of which the former node had the beginning.
+    /// Returns the number of messages lost because their first fragments went to the previous home.
     pub(crate) const fn torn(&self) -> u64 {
         self.inbound.torn()
     }
@@ -157,7 +158,7 @@ impl RestoredAssociation {
     }
 
     pub(crate) fn poll_inbox(&mut self) -> Option<Bytes> {
-        // The library can have it once the association is in use.
+        // Packets stay queued until the client acknowledges the FORWARD TSN.
         if self.trial.is_some() {
             return None;
         }
@@ -168,7 +169,7 @@ impl RestoredAssociation {
         self.outbox.pop_front()
     }
 
-    /// Takes a packet of the client, whose checksum has been looked at.
+    /// Translates and queues a packet from the client. The caller must have verified its checksum.
     pub(crate) fn receive(&mut self, now: Instant, packet: &Bytes) -> Outcome {
         let mut outcome = Outcome::Continue;
         let mut out = Packet::like(packet, self.library_tag);
@@ -183,7 +184,7 @@ impl RestoredAssociation {
                     match (self.outbound.compare_to_skip(cumulative), &self.trial) {
                         (Ordering::Less, _) => continue,
                         (Ordering::Equal, Some(_)) => outcome = Outcome::Accepted,
-                        // Another node got farther than the checkpoint tells.
+                        // Another node used TSNs beyond the range that we skipped.
                         (Ordering::Greater, Some(_)) => {
                             return Outcome::Restart("the client is ahead of the checkpoint");
                         }
@@ -208,20 +209,20 @@ impl RestoredAssociation {
                     let ids = translate_reset(out.copy(chunk.bytes), 0, requests, offset);
                     ids.iter().for_each(|ids| inbound.reset(ids));
                 }
-                // The former node took it, and its answer was lost.
+                // The previous home accepted the cookie, but its COOKIE ACK was lost.
                 wire::COOKIE_ECHO => {
                     let mut answer = Packet::new(self.client_tag);
                     answer.push(wire::COOKIE_ACK, &[]);
                     self.outbox.extend(answer.seal());
                 }
-                // Of a handshake that is long over.
+                // Ignore late duplicates from the original handshake.
                 wire::INIT | wire::INIT_ACK | wire::COOKIE_ACK => {}
                 _ => {
                     out.copy(chunk.bytes);
                 }
             }
         }
-        // What was held comes before what it made room for.
+        // Deliver previously buffered chunks before this packet.
         self.inbound.take_held(self.library_tag, &mut self.inbox);
         if self.inbox.len() < INBOX_MAX {
             self.inbox.extend(out.seal());
@@ -230,7 +231,7 @@ impl RestoredAssociation {
         outcome
     }
 
-    /// A packet of the library as the client gets it.
+    /// Translates a packet from rtc-sctp for the client.
     pub(crate) fn translate(&mut self, now: Instant, packet: &Bytes) -> Option<Bytes> {
         let mut out = Packet::like(packet, self.client_tag);
         for chunk in wire::chunks(packet) {
@@ -286,7 +287,7 @@ impl RestoredAssociation {
             return outcome.map_or_else(Outcome::Restart, |()| Outcome::Continue);
         };
         if now >= trial.until {
-            return Outcome::Restart("the client does not answer");
+            return Outcome::Restart("the client did not acknowledge FORWARD TSN");
         }
         if let Some((_, after)) = trial.repeat.take_if(|(at, _)| *at <= now) {
             let after = after * 2;
@@ -302,7 +303,7 @@ impl RestoredAssociation {
         self.outbox.extend(packet.seal());
     }
 
-    /// Acknowledges what the library does not know of.
+    /// Queues a SACK for chunks that never reach rtc-sctp.
     fn acknowledge(&mut self) {
         if let Some(sack) = self.inbound.take_acknowledgement() {
             let mut packet = Packet::new(self.client_tag);
@@ -313,7 +314,7 @@ impl RestoredAssociation {
 }
 
 impl Sctp {
-    /// Goes on with another node's association. False if that cannot be.
+    /// Starts restoring the previous home's association. Returns false on failure.
     pub(crate) fn resume(
         &mut self,
         now: Instant,
@@ -335,13 +336,13 @@ impl Sctp {
         true
     }
 
-    /// Takes a packet of a client whose association is continued.
+    /// Handles a client packet that belongs to the restored association.
     pub(crate) fn handle_restored_packet(
         &mut self,
         now: Instant,
         packet: Bytes,
     ) -> Result<(), Discard> {
-        // It gets a new checksum, which must not hide a wrong one.
+        // Translation recomputes the checksum, which must not mask an invalid one.
         if !has_checksum(&packet) {
             return Err(Discard::Malformed);
         }
@@ -353,7 +354,7 @@ impl Sctp {
         self.drive(now)
     }
 
-    /// Lets time pass for an association that is continued.
+    /// Handles the timers of the restored association, if any.
     pub(crate) fn handle_restored_timeout(&mut self, now: Instant) {
         if let Some(restored) = &mut self.restored {
             let outcome = restored.handle_timeout(now);
@@ -361,7 +362,7 @@ impl Sctp {
         }
     }
 
-    /// Nothing more is translated: another association has taken its place.
+    /// Drops the translation state when the association is closed or replaced.
     pub(crate) fn abandon_restored(&mut self) {
         if let Some(session) = self.take_restored().and_then(|mut c| c.take_session()) {
             self.forget(&session);
@@ -383,7 +384,7 @@ impl Sctp {
         }
     }
 
-    /// The client goes on with us.
+    /// Makes the restored association current and reopens its channels.
     fn accept(&mut self) {
         let Some(restored) = &mut self.restored else {
             return;
@@ -403,7 +404,7 @@ impl Sctp {
         tracing::info!("data channels go on");
     }
 
-    /// The association cannot be continued.
+    /// Abandons the restore and restarts the association.
     fn fall_back(&mut self, now: Instant, reason: &'static str) {
         let Some(mut restored) = self.take_restored() else {
             return;
@@ -431,7 +432,8 @@ impl Sctp {
     }
 }
 
-/// Leads the library through a handshake. Gives its tag and its first TSN.
+/// Performs a synthetic handshake with rtc-sctp. Returns rtc-sctp's verification tag and initial
+/// TSN.
 fn establish(
     now: Instant,
     state: &AssociationState,
@@ -457,13 +459,13 @@ fn establish(
             }
             _ => return None,
         }
-        // Its COOKIE ECHO has reached nobody.
+        // Discard rtc-sctp's COOKIE ECHO.
         let _ = sent_by(now, &mut session.association);
     }
     (!session.association.is_handshaking()).then_some((tag, initial))
 }
 
-/// The one packet that an association sends in a handshake.
+/// Returns the handshake packet that the association has queued.
 fn sent_by(now: Instant, association: &mut Association) -> Option<Bytes> {
     let mut sent = None;
     while let Some(transmit) = association.poll_transmit(now) {
@@ -474,7 +476,7 @@ fn sent_by(now: Instant, association: &mut Association) -> Option<Bytes> {
     sent
 }
 
-/// Moves the TSNs of a SACK: the cumulative one and, behind the gaps, those that came twice.
+/// Adds `offset` to the cumulative TSN and the duplicate TSNs of a SACK.
 fn add_to_sack(chunk: &mut [u8], offset: u32) {
     wire::add_u32(chunk, 4, offset);
     let gaps = usize::from(wire::u16_at(chunk, 12).unwrap_or_default());
@@ -483,8 +485,8 @@ fn add_to_sack(chunk: &mut [u8], offset: u32) {
     }
 }
 
-/// Moves the numbers of a RE-CONFIG: those of its sender's requests, of its receiver's, and the last
-/// TSN of its sender. Gives the streams of each request to begin streams anew.
+/// Adds offsets to the request number, response number and last TSN in a RE-CONFIG chunk. Returns
+/// the stream ids of each outgoing reset request.
 fn translate_reset(chunk: &mut [u8], requests: u32, responses: u32, tsn: u32) -> Vec<Vec<u16>> {
     let parameters: Vec<_> = wire::parameters(chunk, wire::CHUNK_HEADER_LEN).collect();
     let mut resets = Vec::new();

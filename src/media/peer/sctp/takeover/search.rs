@@ -1,9 +1,9 @@
-//! Finds the lowest TSN that a client still holds for us, when another node received what came
-//! before. Everything below it was acknowledged there; nothing from it on may be acknowledged before
-//! it is here. Fed by `inbound` with what arrives while that is not known.
+//! Finds the client's lowest outstanding TSN after a takeover, from the chunks that `inbound`
+//! receives. The previous home acknowledged all lower TSNs. Guessing too high would acknowledge
+//! data that never arrived.
 //!
-//! A sender whose chunks are not acknowledged begins again with the lowest of them (RFC 9260 §6.3.3),
-//! so the lowest TSN seen is it, as soon as something shows that a retransmission has begun.
+//! A sender retransmits its lowest outstanding TSN first (RFC 9260 §6.3.3). So once a
+//! retransmission is detected, the lowest TSN seen is the result.
 
 use std::time::{Duration, Instant};
 
@@ -11,21 +11,21 @@ use bytes::Bytes;
 
 use crate::peer::sctp::wire::is_before;
 
-/// Chunks that wait until it is known what to do with them. Those of the highest TSNs go when there
-/// are more: the client sends them again.
+/// Maximum number of buffered chunks. On overflow the highest TSNs are dropped, and the client
+/// retransmits them.
 const HELD_MAX: usize = 256;
-/// A network may change the order of packets by this much; a chunk that is later than that by its
-/// TSN is a retransmission. Less would take such a change for one, more delays the finding.
+/// Reordering window: a chunk that arrives this long after a higher TSN counts as a retransmission.
+/// A lower value misclassifies reordering; a higher one delays the search.
 const REORDER: Duration = Duration::from_millis(50);
-/// A TSN farther ahead than this is none that the client got to in the meantime.
+/// Maximum plausible distance of a client TSN from the checkpoint.
 const AHEAD_MAX: u32 = 1 << 24;
 
-/// Chunks in the order of their TSNs.
+/// Buffered DATA chunks, sorted by TSN.
 #[derive(Default)]
 pub(super) struct BufferedChunk(Vec<(u32, Bytes)>);
 
 impl BufferedChunk {
-    /// Keeps a chunk; false if it is here already.
+    /// Buffers a chunk. Returns false if it is a duplicate.
     pub(super) fn insert(&mut self, tsn: u32, chunk: Bytes) -> bool {
         let at = self.0.partition_point(|(held, _)| is_before(*held, tsn));
         if self.0.get(at).is_some_and(|(held, _)| *held == tsn) {
@@ -53,7 +53,7 @@ impl BufferedChunk {
         held.find(|(held, _)| *held == tsn).map(|(_, chunk)| chunk)
     }
 
-    /// Chunks below a TSN.
+    /// Returns the chunks with a TSN below `tsn`.
     pub(super) fn before(&self, tsn: u32) -> impl Iterator<Item = &Bytes> {
         let below = self
             .0
@@ -62,7 +62,7 @@ impl BufferedChunk {
         below.map(|(_, chunk)| chunk)
     }
 
-    /// Drops what is below a TSN.
+    /// Drops the chunks with a TSN below `tsn`.
     pub(super) fn drop_below(&mut self, tsn: u32) {
         self.0.retain(|(held, _)| !is_before(*held, tsn));
     }
@@ -78,13 +78,13 @@ impl BufferedChunk {
     }
 }
 
-/// The search.
+/// State of the search for the client's lowest outstanding TSN.
 pub(super) struct Search {
-    /// The former node acknowledged everything up to here, and possibly more.
+    /// The previous home acknowledged at least up to this TSN.
     floor: u32,
-    /// Highest TSN since, and when it came.
+    /// The highest TSN received, and its arrival time.
     highest: Option<(u32, Instant)>,
-    /// Something came out of order a moment ago; this is when it will be clear what that was.
+    /// End of the reordering window that an out-of-order chunk started.
     doubt: Option<Instant>,
 }
 
@@ -97,13 +97,13 @@ impl Search {
         }
     }
 
-    /// Whether the client may be at this TSN.
+    /// Returns whether `tsn` is after the checkpoint and within [`AHEAD_MAX`] of it.
     pub(super) const fn is_plausible(&self, tsn: u32) -> bool {
         is_before(self.floor, tsn) && tsn.wrapping_sub(self.floor) <= AHEAD_MAX
     }
 
-    /// Notes a plausible TSN whose chunk has just been put among the held ones, `is_new` unless it
-    /// was there already. Gives the lowest TSN that the client holds, if that is clear now.
+    /// Records a plausible TSN whose chunk was just buffered. `is_new` is false for a duplicate.
+    /// Returns the client's lowest outstanding TSN, if now known.
     pub(super) fn note(
         &mut self,
         now: Instant,
@@ -112,7 +112,7 @@ impl Search {
         held: &BufferedChunk,
     ) -> Option<u32> {
         let lowest = held.lowest()?;
-        // Nothing below it can be outstanding; what came twice was sent again.
+        // No TSN up to the floor is outstanding, and a duplicate proves a retransmission.
         if tsn == self.floor.wrapping_add(1) || !is_new {
             return Some(lowest);
         }
@@ -132,11 +132,10 @@ impl Search {
         self.doubt
     }
 
-    /// Lets time pass; the result is that of [`Search::note`].
+    /// Handles the end of the reordering window. Returns the lowest outstanding TSN, if now known.
     pub(super) fn handle_timeout(&mut self, now: Instant, held: &BufferedChunk) -> Option<u32> {
         self.doubt.take_if(|at| *at <= now)?;
-        // Packets out of order leave no holes, once they are all here; the beginning of what is sent
-        // again and something newer do.
+        // Mere reordering would have left no gaps by now, so a gap indicates a retransmission.
         held.lowest().filter(|_| held.has_holes())
     }
 }

@@ -1,8 +1,8 @@
-//! Where the association with the client stands, read off the packets on the wire, so that another
-//! node can go on with it (`takeover::restore`). The library keeps its own state to itself.
+//! Derives the association state from packets, so that a new home can restore it
+//! (`takeover::restore`). rtc-sctp does not export this state.
 //!
-//! Sits between the library and DTLS and sees every packet, both ways, as the client does: what a
-//! translator changes it has changed already. Owned by `Sctp`; carried by the transport's snapshot.
+//! The tracker sits next to DTLS and sees the packets of both directions with their on-wire
+//! numbers. `Sctp` owns it, and the transport's snapshot carries its state.
 
 use std::collections::VecDeque;
 
@@ -13,49 +13,50 @@ use crate::peer::sctp::wire::{
     is_before, is_before_16,
 };
 
-/// Streams whose sequence numbers are kept: a client has three channels.
+/// Maximum number of streams whose SSNs are tracked. A client normally has three.
 const STREAMS_MAX: usize = 16;
-/// Most skips of earlier nodes that a node repeats. They share one packet, with up to 20 bytes each.
+/// Maximum number of previous homes' FORWARD TSNs that a node repeats. They share one packet, with
+/// up to 20 bytes each.
 pub(crate) const PENDING_SKIPS_MAX: u16 = 8;
-/// Handshakes that may be under way at once.
+/// Maximum number of concurrent handshakes tracked.
 const HANDSHAKES_MAX: usize = 4;
-/// Where INIT and INIT ACK have their parameters.
+/// Offset of the parameters in INIT and INIT ACK chunks.
 const INIT_FIXED: usize = 20;
-/// A parameter that lists chunk types (RFC 5061 §4.2.7), and the one of RFC 3758 §3.1.
+/// INIT parameter types that announce FORWARD TSN support (RFC 5061 §4.2.7, RFC 3758 §3.1).
 const SUPPORTED_EXTENSIONS: u16 = 0x8008;
 const FORWARD_TSN_SUPPORTED: u16 = 0xc000;
 
-/// An established association.
+/// The state needed to restore an established association on another node.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub(crate) struct AssociationState {
-    /// Tag of the packets that the client sends.
+    /// Verification tag of packets from the client.
     #[n(0)]
     pub(crate) our_tag: u32,
-    /// Tag of those that it receives.
+    /// Verification tag of packets to the client.
     #[n(1)]
     pub(crate) client_tag: u32,
-    /// The client understands FORWARD TSN.
+    /// Whether the client supports FORWARD TSN.
     #[n(2)]
     pub(crate) skips: bool,
-    /// Streams that the client may send on, and that it takes.
+    /// The client's numbers of outbound and inbound streams.
     #[n(3)]
     pub(crate) client_streams: (u16, u16),
-    /// Bytes that it takes ahead.
+    /// The client's initial receive window in bytes.
     #[n(4)]
     pub(crate) window: u32,
-    /// Highest TSN sent to it.
+    /// Highest TSN sent to the client.
     #[n(5)]
     pub(crate) sent: u32,
-    /// Highest TSN up to which it was told that everything arrived.
+    /// Highest cumulative TSN ack sent to the client.
     #[n(6)]
     pub(crate) acknowledged: u32,
     /// Number of our next RE-CONFIG request.
     #[n(7)]
     pub(crate) next_request: u32,
-    /// Next sequence number of each of our streams.
+    /// Stream id and next SSN of each outgoing stream.
     #[n(8)]
     pub(crate) streams: Vec<(u16, u16)>,
-    /// Number of consecutive homes that sent a skip which the client has not acknowledged.
+    /// Number of consecutive homes whose FORWARD TSN the client has not acknowledged.
     #[cbor(n(9), default, skip_if = "is_zero")]
     pub(crate) pending_skips: u16,
 }
@@ -65,7 +66,7 @@ const fn is_zero(count: &u16) -> bool {
 }
 
 impl AssociationState {
-    /// Whether it can be what this node wrote.
+    /// Returns whether a decoded state has nonzero tags and respects the stream limit.
     pub(crate) const fn is_sane(&self) -> bool {
         self.our_tag != 0 && self.client_tag != 0 && self.streams.len() <= STREAMS_MAX
     }
@@ -75,7 +76,7 @@ impl AssociationState {
         self.skips && self.pending_skips <= PENDING_SKIPS_MAX
     }
 
-    /// Next sequence number of a stream of ours.
+    /// Returns the next SSN of an outgoing stream.
     pub(crate) fn next_ssn(&self, stream: u16) -> u16 {
         let mut streams = self.streams.iter();
         streams
@@ -83,7 +84,7 @@ impl AssociationState {
             .map_or(0, |(_, next)| *next)
     }
 
-    /// Notes that numbers before these are used up.
+    /// Advances the stream's next SSN to at least `next`.
     pub(crate) fn skip_ssn(&mut self, stream: u16, next: u16) {
         if let Some((_, known)) = self.streams.iter_mut().find(|(id, _)| *id == stream) {
             if is_before_16(*known, next) {
@@ -95,7 +96,7 @@ impl AssociationState {
     }
 }
 
-/// What a client said of itself in a handshake, and we to it.
+/// The parameters that both sides announced in INIT and INIT ACK.
 struct Handshake {
     client_tag: u32,
     client_first: u32,
@@ -105,19 +106,19 @@ struct Handshake {
     ours: Option<Offer>,
 }
 
-/// Our tag and first TSN.
+/// Our verification tag and initial TSN.
 #[derive(Clone, Copy)]
 struct Offer {
     tag: u32,
     first: u32,
 }
 
-/// Reads packets.
+/// Builds an [`AssociationState`] by observing SCTP packets.
 #[derive(Default)]
 pub(crate) struct AssociationTracker {
-    /// Our INIT that was not answered yet.
+    /// Parameters of the last INIT that we sent.
     offer: Option<Offer>,
-    /// The oldest goes first.
+    /// Recent handshakes, oldest first.
     handshakes: VecDeque<Handshake>,
     state: Option<AssociationState>,
 }
@@ -127,21 +128,21 @@ impl AssociationTracker {
         self.state.as_ref()
     }
 
-    /// Goes on from another node's ledger.
+    /// Continues tracking from a restored state.
     pub(crate) fn resume(&mut self, state: AssociationState) {
         self.state = Some(state);
     }
 
-    /// The client has acknowledged this node's skip, and with it all earlier ones.
+    /// Records that the client acknowledged this node's FORWARD TSN, and thus all earlier ones.
     pub(crate) fn clear_pending_skips(&mut self) {
         if let Some(state) = &mut self.state {
             state.pending_skips = 0;
         }
     }
 
-    /// Reads a packet of the client.
+    /// Observes a packet from the client.
     pub(crate) fn note_received(&mut self, packet: &[u8]) {
-        // Both come alone.
+        // INIT and INIT ACK are never bundled with other chunks.
         let Some(chunk) = wire::chunks(packet).next() else {
             return;
         };
@@ -168,7 +169,7 @@ impl AssociationTracker {
         self.handshakes.push_back(handshake);
     }
 
-    /// Reads a packet to the client.
+    /// Observes a packet to the client.
     pub(crate) fn note_sent(&mut self, packet: &[u8]) {
         let Some(tag) = wire::tag(packet) else {
             return;
@@ -195,7 +196,7 @@ impl AssociationTracker {
         }
     }
 
-    /// Something other than a handshake goes to this tag: that is the association now.
+    /// Makes the handshake with the client's verification tag `tag` the established association.
     fn establish(&mut self, tag: u32) {
         if self.state.as_ref().is_some_and(|s| s.client_tag == tag) {
             return;

@@ -1,5 +1,5 @@
-//! Clients that send faster than others read, and clients that read slowly. The client is dcsctp,
-//! the SCTP library of Chromium.
+//! Tests of flow control and slow consumers. Most use dcsctp, Chromium's SCTP library, as the
+//! client.
 
 use dcsctp::api::DcSctpSocket as _;
 
@@ -7,7 +7,7 @@ use super::restart::{BINARY, Link};
 use super::*;
 use crate::backlog::Backlog;
 
-/// A message of a thousand bytes that tells its number.
+/// Returns a 1,000-byte message that starts with `number`.
 fn numbered(number: u32) -> Vec<u8> {
     let mut message = number.to_be_bytes().to_vec();
     message.resize(1000, 0);
@@ -26,7 +26,7 @@ fn run_for(link: &mut Link, time: Duration) {
 }
 
 #[test]
-fn a_browser_is_slowed_down_to_its_readers() {
+fn sender_gets_backpressure_while_recipients_do_not_read() {
     const COUNT: u32 = 1500;
     let mut link = Link::opened();
     link.kept = Some(Vec::new());
@@ -48,7 +48,7 @@ fn a_browser_is_slowed_down_to_its_readers() {
 }
 
 #[test]
-fn nobody_waits_for_a_client_that_is_not_there_and_it_misses_nothing() {
+fn unresponsive_client_blocks_no_sender_and_loses_no_message() {
     const COUNT: u32 = 400;
     let mut link = Link::opened();
     let backlog = Backlog::default();
@@ -74,9 +74,9 @@ fn nobody_waits_for_a_client_that_is_not_there_and_it_misses_nothing() {
 }
 
 #[test]
-fn a_slow_client_misses_messages_and_holds_nobody_up() {
+fn slow_consumer_loses_messages_instead_of_blocking_senders() {
     let mut link = Link::new();
-    // The client will take half of that.
+    // The client reads at half of this threshold.
     let limits = DataLimits {
         slow_below_bps: 800_000,
         ..DataLimits::default()
@@ -109,7 +109,7 @@ fn a_slow_client_misses_messages_and_holds_nobody_up() {
         }
     }
     assert!(link.server.counts().reliable_skipped > 1000);
-    // It was waited for once, until its speed was known.
+    // The sender was blocked only until the client's rate was measured.
     assert!(sent > 10_000, "{sent}");
     let received: Vec<u32> = link
         .browser
@@ -121,8 +121,8 @@ fn a_slow_client_misses_messages_and_holds_nobody_up() {
     assert!(received.windows(2).any(|two| two[1] > two[0] + 1), "a gap");
 }
 
-/// Sends messages of a hundred bytes to a client with a small buffer, and gives the time until it has
-/// them all. `each`: it reads one message in this time; `None`: all at once.
+/// Returns the time that a client with a small buffer needs to read `count` 100-byte messages.
+/// `each` is the interval between reads, if any.
 fn time_to_read(count: u32, each: Option<Duration>) -> Duration {
     let mut net = Net::new(ChannelPlan::Client, 0.0);
     net.client = Client::with_buffer(net.now, 1500);

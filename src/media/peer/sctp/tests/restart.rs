@@ -1,5 +1,5 @@
-//! An association continued by a server that knows nothing of it: against dcsctp, which is what
-//! Chromium and the native SDKs have, and against this crate's own client.
+//! Tests of association restart by a server without a snapshot. The clients are dcsctp, as in
+//! Chromium and the native SDKs, and rtc-sctp.
 
 use dcsctp::api::{
     DcSctpSocket, Message as DcMessage, Options, PpId, SendOptions, Socket, SocketEvent,
@@ -12,11 +12,11 @@ pub(super) const DELAY: Duration = Duration::from_millis(10);
 const DCEP: u32 = 50;
 pub(super) const BINARY: u32 = 53;
 
-/// A browser's association.
+/// A dcsctp client that stands in for a browser.
 pub(super) struct Browser {
     pub(super) socket: Socket,
     start: Instant,
-    /// A moment to stop at, besides those of the association.
+    /// An extra wakeup time, in addition to the association's timers.
     wake: Option<Instant>,
     resets: Vec<StreamId>,
     pub(super) restarts: u32,
@@ -41,7 +41,7 @@ impl Browser {
         self.send_with(stream, ppid, payload, None);
     }
 
-    /// Unordered and never sent twice.
+    /// Sends an unordered message without retransmissions.
     pub(super) fn send_lossy(&mut self, stream: u16, payload: &[u8]) {
         self.send_with(stream, BINARY, payload, Some(0));
     }
@@ -106,16 +106,16 @@ pub(super) struct Link {
     pub(super) browser: Browser,
     pub(super) server: Sctp,
     pub(super) wire: VecDeque<(Instant, bool, Bytes)>,
-    /// Packets of the server that are still lost on purpose.
+    /// Number of upcoming server packets to drop.
     pub(super) losses: usize,
-    /// The same of the client.
+    /// Number of upcoming client packets to drop.
     pub(super) losses_up: usize,
-    /// Share of packets that the network loses, both ways.
+    /// Packet loss probability in both directions.
     pub(super) loss: f64,
     rng: ChaCha8Rng,
     pub(super) opened: Vec<Channel>,
     pub(super) received: Vec<(Channel, Bytes)>,
-    /// What is kept of messages, if their readers take nothing.
+    /// If set, retains the tokens of received messages to simulate stalled recipients.
     pub(super) kept: Option<Vec<Token>>,
 }
 
