@@ -192,7 +192,7 @@ def test_livekit_config_file_and_flags_start_a_node():
     cluster = Cluster(nodes=1)
     node = cluster.node(1)
     node.config.write_text("keys: {devkey: secret}\nrtc: {use_external_ip: true, port_range_start: 50000}\n")
-    assert "rtc.use_external_ip: a node does not look" in cluster.cli("config", "check", str(node.config)).stdout
+    assert "rtc.use_external_ip: a node does not discover" in cluster.cli("config", "check", str(node.config)).stdout
     flags = ["--config", str(node.config), "--audio.active_level", "30"]
     assert "cluster init" in cluster.cli(*flags, "--redis-host", "redis:6379", check=False).stderr
     assert "rtc.udp_port" in cluster.cli(*flags, "--rtc.udp_prot=1", check=False).stderr
