@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use flotilla_model::id::Epoch;
 
+pub mod credit;
+
 /// How a participant's connections continue on the new home.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
@@ -80,7 +82,7 @@ pub struct Decision {
     pub checkpoint: Option<usize>,
 }
 
-/// After this time, the previous home may have sent more packets than the new home skips.
+/// Maximum age of a restorable path. In an older snapshot, the address and streams may be outdated.
 const PATH_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Chooses the mode for a new home at `epoch`, given the checkpoints that it knows.

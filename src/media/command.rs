@@ -9,6 +9,7 @@ use flotilla_model::track::{Kind, Track};
 
 use crate::backlog::Share;
 use crate::peer::sdp::Parsed;
+use crate::takeover::credit::SendCredit;
 use crate::takeover::snapshot::{ParsedSnapshot, TransportSnapshot};
 
 /// One peer connection, chosen by the shell; unique within a process.
@@ -210,6 +211,13 @@ pub enum Command {
         peer: PeerId,
         /// The message's number.
         number: u64,
+    },
+    /// Advances a peer's SRTP index limits, once no node can restore a checkpoint older than the credit's.
+    GrantCredit {
+        /// The peer that made the checkpoint.
+        peer: PeerId,
+        /// The checkpoint's credit.
+        credit: SendCredit,
     },
     /// Another node (this start of it) can be reached for relays at this address: the one of its
     /// shards that serves the same rooms. Replaces what was known of the node.

@@ -8,6 +8,7 @@ use flotilla_model::track::{Quality, TrackCodec};
 
 use crate::backlog::Share;
 use crate::command::{Channel, PeerId};
+use crate::takeover::credit::SendCredit;
 use crate::takeover::snapshot::ConnectionSnapshot;
 
 /// Something that happened.
@@ -153,6 +154,8 @@ pub enum Event {
         peer: PeerId,
         /// Its state.
         snapshot: Box<ConnectionSnapshot>,
+        /// The credit to return in [`Command::GrantCredit`](crate::command::Command::GrantCredit).
+        credit: SendCredit,
     },
     /// A relay started to carry packets, for the admin view.
     RelayStarted {

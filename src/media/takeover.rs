@@ -8,6 +8,7 @@
 //! The engine owns all state. Data channels are restored in `peer/sctp/takeover`.
 
 mod checkpoint;
+pub mod credit;
 pub(crate) mod proxy;
 mod restore;
 pub mod snapshot;

@@ -72,11 +72,13 @@ impl LossCause {
 }
 
 /// One uninterrupted period of a node's service. An observation of the failure detector holds for one epoch only.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
 pub struct LivenessEpoch {
     /// See [`Node::boot`].
+    #[n(0)]
     pub boot: BootId,
     /// See [`Node::returns`].
+    #[n(1)]
     pub returns: u32,
 }
 

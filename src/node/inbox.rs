@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_media::backlog::Share;
+use flotilla_media::takeover::credit::SendCredit;
 use flotilla_media::takeover::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, TrackSid};
@@ -78,7 +79,7 @@ pub enum Message {
         connection: u64,
     },
     /// A snapshot of one of the session's connections, for its standbys.
-    Checkpoint(Target, Box<ConnectionSnapshot>),
+    Checkpoint(Target, Box<ConnectionSnapshot>, SendCredit),
     /// Another node serves the participant since this epoch: the session ends at once, and the
     /// sender hears of it.
     LetGo(Epoch, oneshot::Sender<()>),

@@ -253,7 +253,10 @@ async fn receive(
     let receive = async {
         while let Some(inbound) = arriving.recv().await {
             match inbound.body {
-                Body::Checkpoint(checkpoint) => takeover.store.put(Instant::now(), checkpoint),
+                Body::Checkpoint(checkpoint) => {
+                    takeover.handle_checkpoint(inbound.from, checkpoint)
+                }
+                Body::CheckpointAck(ack) => takeover.handle_ack(inbound.from, ack),
                 _ => hub.receive(inbound),
             }
         }

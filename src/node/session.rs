@@ -473,7 +473,9 @@ impl Task {
                     self.lose_connection(now);
                 }
             }
-            Message::Checkpoint(target, snapshot) => self.checkpoint_connection(target, *snapshot),
+            Message::Checkpoint(target, snapshot, credit) => {
+                self.checkpoint_connection(target, *snapshot, credit)
+            }
             Message::LetGo(epoch, gone) => {
                 // A claim of long ago is not about this session.
                 if self.session.epoch().is_none_or(|own| own < epoch) {

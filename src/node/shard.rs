@@ -647,9 +647,13 @@ impl Shard {
                 Event::RelayStarted { track, from } => {
                     self.offer(ShardEvent::RelayStarted { track, from });
                 }
-                Event::Checkpoint { peer, snapshot } => {
+                Event::Checkpoint {
+                    peer,
+                    snapshot,
+                    credit,
+                } => {
                     if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
-                        inbox.offer(Message::Checkpoint(peers::target(peer), snapshot));
+                        inbox.offer(Message::Checkpoint(peers::target(peer), snapshot, credit));
                     }
                 }
                 Event::Data {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use flotilla_media::takeover::snapshot::JUMP;
 use serde_json::json;
 use testkit::client::{Client, Options, Packet};
 use testkit::cluster::{Cluster, Place, free_udp, wait};
@@ -38,10 +39,10 @@ async fn join(cluster: &Cluster, node: u64, identity: &str) -> Result<Client> {
 }
 
 /// Publishes an audio track and returns the task that sends its packets.
-async fn talk(client: &Client) -> Result<JoinHandle<()>> {
+async fn talk(client: &Client, interval: Duration) -> Result<JoinHandle<()>> {
     let (_, sender) = client.publish("tone", "audio/opus").await?;
     Ok(tokio::spawn(async move {
-        let mut tick = tokio::time::interval(Duration::from_millis(20));
+        let mut tick = tokio::time::interval(interval);
         for count in 0_u32.. {
             tick.tick().await;
             let payload = Bytes::from([&[0xf8][..], &count.to_be_bytes()].concat());
@@ -105,7 +106,8 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
         .context("three nodes")?;
     let mut alice = join(&cluster, victim, "alice").await?;
     let mut bob = join(&cluster, other, "bob").await?;
-    let talking = [talk(&alice).await?, talk(&bob).await?];
+    let frame = Duration::from_millis(20);
+    let talking = [talk(&alice, frame).await?, talk(&bob, frame).await?];
     for client in [&mut alice, &mut bob] {
         let begun = Instant::now();
         hear(client, begun, Duration::from_secs(2)).await?;
@@ -166,4 +168,17 @@ async fn floating_ip_takeover_keeps_media_flowing_without_a_resume() -> Result<(
     }
     bob.leave().await;
     cluster.stop()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledged_checkpoints_renew_srtp_send_credit() -> Result<()> {
+    let cluster = cluster()?;
+    let alice = join(&cluster, 1, "alice").await?;
+    let mut bob = join(&cluster, 1, "bob").await?;
+    let _sending = talk(&alice, Duration::from_millis(1)).await?;
+    // Without acknowledgements, the stream would pause after `JUMP` packets.
+    for _ in 0..JUMP + JUMP / 4 {
+        next(&mut bob).await?;
+    }
+    Ok(())
 }

@@ -89,6 +89,7 @@ impl Engine {
                 payload,
                 share,
             } => self.send_data(now, peer, channel, payload, share),
+            Command::GrantCredit { peer, credit } => self.grant_credit(peer, credit),
             Command::DataSafe { peer: id, number } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
                     peer.transport.data_safe(now, number);

@@ -17,7 +17,9 @@ use crate::peer::sdp::Parsed;
 use crate::peer::transport::{
     Progress, RemoteError, RemoteParameters, Skip, Transport, TransportConfig,
 };
-use crate::takeover::snapshot::{Descriptions, PathSnapshot, TransportSnapshot};
+use crate::takeover::snapshot::{
+    Descriptions, PathSnapshot, RTCP_JUMP, SentStream, TransportSnapshot,
+};
 
 /// Source addresses remembered per peer: interfaces times address families, and those before a
 /// network change.
@@ -29,7 +31,7 @@ const SCTP_PORT: u16 = 5000;
 /// has new SSRCs besides.
 const SKIP: Skip = Skip {
     records: 1 << 24,
-    rtcp: 1 << 16,
+    rtcp: RTCP_JUMP,
 };
 
 /// What a peer is made from.
@@ -275,11 +277,22 @@ impl Peer {
         router: &Router,
     ) -> Option<PathSnapshot> {
         let mut path = self.transport.path_snapshot()?;
-        path.streams = router.sent(now, id);
-        for stream in &mut path.streams {
+        path.streams = self.sent_streams(now, id, router);
+        Some(path)
+    }
+
+    /// Returns the position of each stream that the client receives.
+    pub(crate) fn sent_streams(
+        &self,
+        now: Instant,
+        id: PeerId,
+        router: &Router,
+    ) -> Vec<SentStream> {
+        let mut streams = router.sent(now, id);
+        for stream in &mut streams {
             self.transport.note_sent(stream);
         }
-        Some(path)
+        streams
     }
 
     /// Where valid checks came from, oldest first.

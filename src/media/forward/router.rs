@@ -232,6 +232,27 @@ impl Router {
         streams.take(STREAMS_MAX).collect()
     }
 
+    /// Pauses a peer's streams whose SSRC has no send credit, and resumes the others. Returns true
+    /// if any stream is paused.
+    pub fn block_streams(&mut self, peer: PeerId, is_blocked: impl Fn(u32) -> bool) -> bool {
+        let mut is_any_blocked = false;
+        for section in self
+            .peers
+            .get(&peer)
+            .iter()
+            .flat_map(|state| &state.sections)
+        {
+            let key = self.by_sid.get(&section.track);
+            if let Some(subscription) = key.and_then(|key| self.tracks[*key].subscription_mut(peer))
+            {
+                let is_blocked = is_blocked(section.ssrc) || is_blocked(section.rtx_ssrc);
+                subscription.set_blocked(is_blocked);
+                is_any_blocked |= is_blocked;
+            }
+        }
+        is_any_blocked
+    }
+
     /// Restores a peer's outbound streams after a takeover. Each resumes once its section is bound.
     pub fn restore(&mut self, now: Instant, peer: PeerId, streams: Vec<SentStream>) {
         let state = self

@@ -107,6 +107,8 @@ pub struct Cold {
     codec: Codec,
     connected: bool,
     is_stalled: bool,
+    /// Whether the stream has run out of SRTP send credit.
+    is_blocked: bool,
     /// When the next blank packet is due.
     blank_at: Instant,
 }
@@ -167,6 +169,7 @@ impl Subscription {
                 codec: Codec::Other,
                 connected: false,
                 is_stalled: false,
+                is_blocked: false,
                 blank_at: now,
             }),
         }
@@ -307,8 +310,19 @@ impl Subscription {
         }
     }
 
+    /// Pauses or resumes the stream when its SRTP send credit runs out or returns.
+    pub fn set_blocked(&mut self, is_blocked: bool) {
+        if std::mem::replace(&mut self.cold.is_blocked, is_blocked) != is_blocked {
+            self.update_ready();
+            self.target = NO_LAYER;
+        }
+    }
+
     fn update_ready(&mut self) {
-        self.is_ready = self.cold.connected && !self.cold.is_stalled && self.cold.section.is_some();
+        self.is_ready = self.cold.connected
+            && !self.cold.is_stalled
+            && !self.cold.is_blocked
+            && self.cold.section.is_some();
         if !self.is_ready {
             self.pause();
         }

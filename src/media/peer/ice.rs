@@ -186,6 +186,7 @@ impl IceAgent {
             kind: client.kind,
             streams: Vec::new(),
             floating_ip: None,
+            successor: None,
         })
     }
 

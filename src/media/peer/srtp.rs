@@ -102,16 +102,30 @@ pub struct SrtpSender {
     forbidden: Vec<u32>,
     /// RTP packets protected.
     packets: u64,
-    /// How many of an SSRC may follow each call of [`SrtpSender::allow`]; `None`: any number.
-    allowed: Option<u32>,
+    /// Whether any SSRC has an index limit.
+    has_limits: bool,
 }
 
 /// What was sent under an SSRC.
 #[derive(Clone, Default)]
 struct Sent {
     window: Window,
-    /// Highest index that may be used.
-    limit: Option<u64>,
+    limit: Option<IndexLimit>,
+}
+
+impl Sent {
+    fn exceeds_limit(&self, index: u64) -> bool {
+        self.limit.is_some_and(|limit| index > limit.rtp)
+    }
+}
+
+/// The highest indices that a sender may use on one SSRC.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IndexLimit {
+    /// Highest SRTP index.
+    pub rtp: u64,
+    /// Highest SRTCP index.
+    pub rtcp: u32,
 }
 
 impl SrtpSender {
@@ -123,7 +137,7 @@ impl SrtpSender {
             rtcp_index: 0,
             forbidden: Vec::new(),
             packets: 0,
-            allowed: None,
+            has_limits: false,
         })
     }
 
@@ -131,7 +145,7 @@ impl SrtpSender {
     /// [`RTP_OVERHEAD_MAX`] spare bytes behind them. Gives the protected length.
     ///
     /// `None`: not an RTP packet, no room, its sequence number was used or passed long ago, and
-    /// using it again would break the cipher, or [`SrtpSender::allow`] has to be called first.
+    /// using it again would break the cipher, or its index exceeds the [`IndexLimit`].
     pub fn protect_rtp(&mut self, buf: &mut [u8], len: usize) -> Option<usize> {
         let head = RtpHead::parse(buf.get(..len)?)?;
         if buf.len() < len + self.cipher.rtp_overhead() {
@@ -142,16 +156,14 @@ impl SrtpSender {
             .streams
             .get_or_insert(head.ssrc, || forbidden.contains(&head.ssrc))?;
         let index = sent.window.index_to_send(head.sequence)?;
-        if let Some(allowed) = self.allowed {
-            let limit = *sent.limit.get_or_insert(index + u64::from(allowed));
-            if index > limit {
-                return None;
-            }
-        }
         if !sent.window.accept(index) {
             return None;
         }
         self.packets += 1;
+        // A refused packet still uses its index, so the next checkpoint's credit starts beyond it.
+        if self.has_limits && sent.exceeds_limit(index) {
+            return None;
+        }
         self.cipher.seal_rtp(buf, head, len, index)
     }
 
@@ -177,6 +189,9 @@ impl SrtpSender {
             .filter(|index| *index <= highest)?;
         // It may never have left: the queue was full then. From now on it is used.
         window.accept(index);
+        if sent.exceeds_limit(index) {
+            return None;
+        }
         self.cipher.seal_rtp(buf, head, len, index)
     }
 
@@ -193,6 +208,10 @@ impl SrtpSender {
             .rtcp_index
             .checked_add(1)
             .filter(|index| index & ENCRYPTED == 0)?;
+        let limit = self.streams.get(ssrc).and_then(|sent| sent.limit);
+        if limit.is_some_and(|limit| index > limit.rtcp) {
+            return None;
+        }
         self.rtcp_index = index;
         self.cipher.seal_rtcp(buf, ssrc, len, index)
     }
@@ -228,20 +247,34 @@ impl SrtpSender {
         }
     }
 
-    /// Lets so many RTP packets of each SSRC be protected from now on, and no more until this is called
-    /// again: what another node has to leave out when it goes on from what is known now.
-    pub fn allow(&mut self, packets: u32) {
-        self.allowed = Some(packets);
-        for sent in self.streams.values_mut() {
-            let highest = sent.window.highest();
-            sent.limit = highest.map(|highest| highest + u64::from(packets));
+    /// Restricts an SSRC to `limit`. Keeps an existing lower limit.
+    pub fn lower_limit(&mut self, ssrc: u32, limit: IndexLimit) {
+        self.has_limits = true;
+        let is_forbidden = || self.forbidden.contains(&ssrc);
+        if let Some(sent) = self.streams.get_or_insert(ssrc, is_forbidden) {
+            let current = sent.limit.get_or_insert(limit);
+            current.rtp = current.rtp.min(limit.rtp);
         }
+    }
+
+    /// Replaces the limit of a known SSRC.
+    pub fn set_limit(&mut self, ssrc: u32, limit: IndexLimit) {
+        if let Some(sent) = self.streams.get_or_insert(ssrc, || true) {
+            sent.limit = Some(limit);
+        }
+    }
+
+    /// Returns true if an SSRC's stream has passed its limit, so that its packets are refused.
+    #[must_use]
+    pub fn is_blocked(&self, ssrc: u32) -> bool {
+        let sent = self.streams.get(ssrc);
+        sent.is_some_and(|sent| sent.exceeds_limit(sent.window.highest().unwrap_or_default()))
     }
 
     /// RTP packets protected, if they are counted against a limit; 0 if not.
     #[must_use]
     pub fn counted(&self) -> u64 {
-        self.allowed.map_or(0, |_| self.packets)
+        if self.has_limits { self.packets } else { 0 }
     }
 
     /// Last SRTCP index used.

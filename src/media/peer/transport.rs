@@ -238,13 +238,6 @@ impl Transport {
         stream.repair_index = index(stream.repair_ssrc).unwrap_or(stream.repair_index);
     }
 
-    /// Lets so many media packets be sent until this is called again.
-    pub fn allow(&mut self, packets: u32) {
-        if let Some(sender) = &mut self.sender {
-            sender.allow(packets);
-        }
-    }
-
     /// User fragments that the client's checks may name.
     pub fn ufrags(&self) -> impl Iterator<Item = &str> {
         self.ice.ufrags()

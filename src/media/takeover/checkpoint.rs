@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use crate::command::PeerId;
 use crate::engine::Engine;
 use crate::event::Event;
-use crate::takeover::snapshot::{ConnectionSnapshot, SENT_MAX};
+use crate::takeover::credit::SendCredit;
+use crate::takeover::snapshot::ConnectionSnapshot;
 use crate::tick::{TICK, last_tick};
 
 /// Least time between two checkpoints of a peer, however much happens: a client that makes up
@@ -32,10 +33,18 @@ impl Engine {
             return;
         };
         let (mut path, mut descriptions) = (None, None);
+        let mut credit = SendCredit::default();
         if self.config.moves {
             path = peer.path_snapshot(now, id, &self.router);
             descriptions = peer.described.take_new();
-            peer.transport.allow(SENT_MAX);
+            let streams = peer.sent_streams(now, id, &self.router);
+            if let Some(sender) = peer.transport.sender() {
+                credit = SendCredit::reserve(sender, &streams);
+                // A blocked stream makes no progress, but needs further checkpoints to get credit.
+                peer.checkpoint.is_urgent |= self
+                    .router
+                    .block_streams(id, |ssrc| sender.is_blocked(ssrc));
+            }
         }
         peer.checkpoint.made = Some((now, peer.transport.progress()));
         peer.checkpoint.due = Some(next);
@@ -47,7 +56,11 @@ impl Engine {
             path,
             descriptions,
         });
-        self.push_event(Event::Checkpoint { peer: id, snapshot });
+        self.push_event(Event::Checkpoint {
+            peer: id,
+            snapshot,
+            credit,
+        });
     }
 
     fn next_checkpoint(&self, now: Instant) -> Instant {

@@ -15,7 +15,7 @@ use minicbor::{Decode, Decoder, Encode};
 use crate::discard::Discard;
 use crate::peer::sdp::Parsed;
 
-pub use path::{JUMP, PathSnapshot, SENT_MAX, SentStream};
+pub use path::{JUMP, PathSnapshot, RTCP_JUMP, SentStream};
 pub use transport::TransportSnapshot;
 
 /// The state of one peer connection. It contains keys, so it must be sealed before it is sent.

@@ -798,7 +798,7 @@ impl Rooms {
         let from = inbound.from;
         match inbound.body {
             // The caller passes checkpoints to the takeover store.
-            Body::Checkpoint(_) => {}
+            Body::Checkpoint(_) | Body::CheckpointAck(_) => {}
             Body::Data(data) => self.wait(now, from, Waiting::Data(data)),
             Body::Wanted(wanted) => self.wait(now, from, Waiting::Wanted(wanted)),
             Body::Answered(answered) => {

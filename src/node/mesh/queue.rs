@@ -50,6 +50,7 @@ impl Posted {
             Body::Checkpoint(checkpoint) => checkpoint.encoded_len(),
             Body::Wanted(wanted) => wanted.encoded_len(),
             Body::Answered(answered) => answered.encoded_len(),
+            Body::CheckpointAck(ack) => ack.encoded_len(),
             Body::Pace(pace) => pace.encoded_len(),
         };
         body + BYTES_EACH

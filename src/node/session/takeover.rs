@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flotilla_media::takeover::credit::SendCredit;
 use flotilla_media::takeover::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, ParticipantSid, RoomName, UnixMillis};
@@ -184,10 +185,16 @@ impl Task {
         }
     }
 
-    pub(super) fn checkpoint_connection(&mut self, target: Target, snapshot: ConnectionSnapshot) {
+    pub(super) fn checkpoint_connection(
+        &mut self,
+        target: Target,
+        snapshot: ConnectionSnapshot,
+        credit: SendCredit,
+    ) {
         if let Some(epoch) = self.session.epoch() {
             let session = self.session_ref(epoch);
-            self.checkpoints.send_connection(&session, target, snapshot);
+            self.checkpoints
+                .send_connection(&session, target, snapshot, credit);
         }
     }
 

@@ -1,19 +1,25 @@
 //! Seals a session's snapshots, stores them on this node, and sends them to its standbys.
 //!
 //! A checkpoint has only the parts that changed. A new or restarted standby receives all parts.
+//! On a floating IP, the successor's acknowledgement releases the checkpoint's SRTP send credit.
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use flotilla_control::takeover::credit::CreditTracker;
+use flotilla_media::command::Command;
+use flotilla_media::takeover::credit::SendCredit;
 use flotilla_media::takeover::snapshot::ConnectionSnapshot;
-use flotilla_model::id::{BootId, NodeId};
+use flotilla_model::State;
+use flotilla_model::id::{BootId, Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_signal::media::Target;
 use flotilla_signal::session::SessionSnapshot;
 use tracing::debug;
 
-use super::{SessionRef, Takeover};
+use super::{SessionRef, TARGETS, Takeover};
 use crate::clock::wall_clock_ms;
 use crate::mesh::{Body, proto};
+use crate::shard::Order;
 
 /// Sends the checkpoints of one session.
 pub(crate) struct CheckpointSender {
@@ -35,12 +41,17 @@ impl CheckpointSender {
         session: &SessionRef,
         target: Target,
         mut snapshot: ConnectionSnapshot,
+        credit: SendCredit,
     ) {
+        let state = self.takeover.group.state();
         // Only a path on a floating IP can be restored from a checkpoint.
         snapshot.path = snapshot.path.and_then(|mut path| {
             path.floating_ip = Some(self.takeover.floating_ips.address(path.local()?)?);
+            let successor = state.node(state.successor(session.participant(&state)?)?)?;
+            path.successor = Some((successor.id, successor.liveness_epoch()));
             Some(path)
         });
+        let successor = snapshot.path.as_ref().and_then(|path| path.successor);
         let (cipher, sid, wall) = (&self.takeover.cipher, &session.sid, wall_clock_ms());
         // Descriptions are large and rarely change. Sealed separately, they outlive the next snapshot.
         let descriptions = snapshot.descriptions.take();
@@ -54,7 +65,38 @@ impl CheckpointSender {
             Target::Publisher => (parts.publisher, parts.publisher_descriptions) = sealed,
             Target::Subscriber => (parts.subscriber, parts.subscriber_descriptions) = sealed,
         }
-        self.send(session, parts);
+        let mut checkpoint = self.store(session, parts);
+        let mut successors = Vec::new();
+        if !credit.is_empty() {
+            self.takeover.store.with_credits(sid, target, |credits| {
+                let tracker = credits
+                    .take()
+                    .map(|credits| credits.tracker)
+                    .unwrap_or_default();
+                let session = session.clone();
+                let id = (session.epoch, checkpoint.number);
+                let credits = credits.insert(Box::new(Credits { session, tracker }));
+                credits.tracker.push(id, successor, credit);
+                if credits
+                    .session
+                    .participant(&state)
+                    .is_some_and(|one| one.epoch <= id.0)
+                {
+                    credits.tracker.retain_live(&state);
+                }
+                credits.grant(target);
+                successors.extend(credits.tracker.successors());
+            });
+        }
+        checkpoint.ack = (!successors.is_empty()).then(|| proto::CheckpointAck {
+            room: session.room.0.clone(),
+            identity: session.identity.0.clone(),
+            sid: sid.0.clone(),
+            epoch: checkpoint.epoch,
+            number: checkpoint.number,
+            is_subscriber: target == Target::Subscriber,
+        });
+        self.send(&state, session, &checkpoint, &successors);
     }
 
     pub(crate) fn send_session(&mut self, session: &SessionRef, snapshot: &SessionSnapshot) {
@@ -63,30 +105,46 @@ impl CheckpointSender {
             session: cipher.seal(&session.sid, snapshot, wall_clock_ms()),
             ..proto::Checkpoint::default()
         };
-        self.send(session, parts);
+        let checkpoint = self.store(session, parts);
+        self.send(&self.takeover.group.state(), session, &checkpoint, &[]);
     }
 
-    fn send(&mut self, session: &SessionRef, parts: proto::Checkpoint) {
-        let Takeover {
-            group, hub, store, ..
-        } = &*self.takeover;
+    /// Numbers the parts as the session's next checkpoint, and stores them on this node.
+    fn store(&self, session: &SessionRef, parts: proto::Checkpoint) -> proto::Checkpoint {
         let checkpoint = proto::Checkpoint {
             sid: session.sid.0.clone(),
             epoch: session.epoch.0,
             ..parts
         };
-        let checkpoint = store.put_local(Instant::now(), checkpoint);
-        let state = group.state();
+        self.takeover.store.put_local(Instant::now(), checkpoint)
+    }
+
+    /// Sends a checkpoint to the participant's standbys and to `successors`, which acknowledge it.
+    fn send(
+        &mut self,
+        state: &State,
+        session: &SessionRef,
+        checkpoint: &proto::Checkpoint,
+        successors: &[NodeId],
+    ) {
+        let Takeover { hub, store, .. } = &*self.takeover;
         let synced = std::mem::take(&mut self.synced);
-        let Some(participant) = session.participant(&state) else {
+        let Some(participant) = session.participant(state) else {
             return;
         };
-        for standby in state.standbys(participant) {
+        let others = state
+            .standbys(participant)
+            .filter(|node| !successors.contains(node));
+        for standby in successors.iter().copied().chain(others) {
             let process = (standby, state.node(standby).map(|node| node.boot));
             let full = (!synced.contains(&process)).then(|| store.checkpoint(&session.sid));
-            let parts = full
+            let mut parts = full
                 .flatten()
                 .map_or_else(|| checkpoint.clone(), |full| full.parts);
+            parts.ack = checkpoint
+                .ack
+                .clone()
+                .filter(|_| successors.contains(&standby));
             if hub.mesh().send(standby, Body::Checkpoint(parts), true) {
                 self.synced.push(process);
             } else {
@@ -94,4 +152,58 @@ impl CheckpointSender {
             }
         }
     }
+}
+
+/// The withheld send credit of one local connection.
+pub(super) struct Credits {
+    session: SessionRef,
+    tracker: CreditTracker<SendCredit>,
+}
+
+impl Credits {
+    fn grant(&mut self, target: Target) {
+        if let Some(credit) = self.tracker.poll() {
+            let peer = self.session.key.peer(target);
+            // If the shard's queue is full, the next checkpoint's credit replaces this one.
+            let _ = self
+                .session
+                .shard
+                .offer(Order::Engine(Command::GrantCredit { peer, credit }));
+        }
+    }
+}
+
+impl Takeover {
+    /// Stores another node's checkpoint, and acknowledges it on request.
+    pub fn handle_checkpoint(&self, from: NodeId, mut checkpoint: proto::Checkpoint) {
+        let ack = checkpoint.ack.take();
+        // A restore reads the state and then the store. The opposite order here ensures that it
+        // either sees this checkpoint, or prevents the acknowledgement.
+        if self.store.put(Instant::now(), checkpoint)
+            && let Some(ack) = ack.filter(|ack| is_from_current_home(&self.group.state(), ack))
+        {
+            let _ = self.hub.mesh().send(from, Body::CheckpointAck(ack), true);
+        }
+    }
+
+    /// Grants the send credit that a successor's acknowledgement releases.
+    pub fn handle_ack(&self, from: NodeId, ack: proto::CheckpointAck) {
+        let target = TARGETS[usize::from(ack.is_subscriber)];
+        self.store
+            .with_credits(&ParticipantSid(ack.sid), target, |credits| {
+                if let Some(credits) = credits {
+                    credits
+                        .tracker
+                        .handle_ack(from, (Epoch(ack.epoch), ack.number));
+                    credits.grant(target);
+                }
+            });
+    }
+}
+
+/// Returns false if the participant has left or moved since the checkpoint's epoch.
+fn is_from_current_home(state: &State, ack: &proto::CheckpointAck) -> bool {
+    let room = state.rooms.get(&RoomName(ack.room.clone()));
+    room.and_then(|room| room.participants.get(&Identity(ack.identity.clone())))
+        .is_some_and(|one| one.sid.0 == ack.sid && one.epoch.0 <= ack.epoch)
 }

@@ -60,7 +60,7 @@ impl Takeover {
                 {
                     continue;
                 }
-                let snapshots = self.open_checkpoint(participant, address, local);
+                let snapshots = self.open_checkpoint(&state, participant, address, local);
                 if snapshots.is_empty() {
                     continue;
                 }
@@ -83,11 +83,15 @@ impl Takeover {
     /// The participant's connections on `address` that are safe to restore.
     fn open_checkpoint(
         &self,
+        state: &State,
         participant: &Participant,
         address: IpAddr,
         local: Local,
     ) -> Vec<(Target, ParsedSnapshot)> {
         let sid = &participant.sid;
+        let successor = state
+            .node(self.node)
+            .map(|node| (node.id, node.liveness_epoch()));
         let stored = self.store.checkpoint(sid).unwrap_or_default();
         let sealed = [
             (
@@ -108,7 +112,7 @@ impl Takeover {
             let mut snapshot: ConnectionSnapshot = self.cipher.open(sid, snapshot)?;
             let path = snapshot
                 .path
-                .filter(|path| path.floating_ip == Some(address))?;
+                .filter(|path| path.floating_ip == Some(address) && path.successor == successor)?;
             snapshot.path = Some(path.aged(age + CHECKPOINT_DELAY).with_local(local));
             snapshot.descriptions = self.cipher.open(sid, descriptions);
             Some((target, snapshot.parse()?))
@@ -152,8 +156,8 @@ impl Takeover {
                         .adopted(&session.sid, session.epoch, Mode::FloatingIp);
                     self.history.first_packet(&session.sid, session.epoch);
                 }
-                Message::Checkpoint(target, snapshot) => {
-                    checkpoints.send_connection(&session, target, *snapshot);
+                Message::Checkpoint(target, snapshot, credit) => {
+                    checkpoints.send_connection(&session, target, *snapshot, credit);
                 }
                 _ => {}
             }

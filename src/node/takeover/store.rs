@@ -11,7 +11,9 @@ use flotilla_model::State;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid};
 use flotilla_model::participant::Participant;
+use flotilla_signal::media::Target;
 
+use super::checkpoint::Credits;
 use super::floating::Restored;
 use crate::mesh::proto;
 
@@ -39,6 +41,8 @@ struct Entry {
     /// The epoch of another node's last claim, and its arrival time.
     claim: Option<(Epoch, Instant)>,
     proxy: Option<Box<Proxy>>,
+    /// The withheld send credit of the local publisher and subscriber connections.
+    credits: [Option<Box<Credits>>; 2],
     /// Connections on a floating IP whose client has not resumed yet.
     awaiting_resume: Option<Arc<Restored>>,
 }
@@ -78,14 +82,27 @@ impl Store {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Merges a checkpoint into the stored one. Ignores a checkpoint of an older epoch.
-    pub fn put(&self, now: Instant, checkpoint: proto::Checkpoint) {
+    /// Merges a checkpoint into the stored one. Returns false if it is stale, or exceeds a limit.
+    pub fn put(&self, now: Instant, checkpoint: proto::Checkpoint) -> bool {
         let sid = ParticipantSid(checkpoint.sid.clone());
         let mut entries = self.lock();
-        if entries.len() < PARTICIPANTS_MAX || entries.contains_key(&sid) {
-            let stored = &mut entries.entry(sid).or_default().checkpoint;
-            stored.get_or_insert_default().merge(now, checkpoint);
+        if entries.len() >= PARTICIPANTS_MAX && !entries.contains_key(&sid) {
+            return false;
         }
+        let stored = &mut entries.entry(sid).or_default().checkpoint;
+        stored.get_or_insert_default().merge(now, checkpoint)
+    }
+
+    /// Runs `update` on the withheld send credit of a local connection.
+    pub(super) fn with_credits<T>(
+        &self,
+        sid: &ParticipantSid,
+        target: Target,
+        update: impl FnOnce(&mut Option<Box<Credits>>) -> T,
+    ) -> T {
+        let mut entries = self.lock();
+        let entry = entries.entry(sid.clone()).or_default();
+        update(&mut entry.credits[usize::from(target == Target::Subscriber)])
     }
 
     /// Numbers and stores a checkpoint of a local session. Returns it for the standbys.
@@ -188,6 +205,7 @@ impl Store {
             entry.claim.take_if(|(_, at)| *at + RETENTION <= now);
             entry.proxy.take_if(|proxy| proxy.expires <= now);
             entry.checkpoint.is_some()
+                || needed.contains(sid)
                 || entry.claim.is_some()
                 || entry.proxy.is_some()
                 || entry.awaiting_resume.is_some()
@@ -285,11 +303,12 @@ impl Entry {
 }
 
 impl StoredCheckpoint {
-    fn merge(&mut self, now: Instant, new: proto::Checkpoint) {
+    fn merge(&mut self, now: Instant, new: proto::Checkpoint) -> bool {
         let parts = &mut self.parts;
-        if new.epoch < parts.epoch {
-            return;
+        if (new.epoch, new.number) < (parts.epoch, parts.number) {
+            return false;
         }
+        let is_complete = new.publisher.len().max(new.subscriber.len()) <= PART_BYTES_MAX;
         if new.epoch > parts.epoch {
             // The session snapshot stays valid in a new epoch. Connection snapshots do not.
             *parts = proto::Checkpoint {
@@ -299,7 +318,7 @@ impl StoredCheckpoint {
             (self.received_at, self.unneeded_since) = ([None; 2], None);
         }
         (parts.sid, parts.epoch) = (new.sid, new.epoch);
-        parts.number = parts.number.max(new.number);
+        parts.number = new.number;
         let is_accepted = |part: &[u8]| (1..=PART_BYTES_MAX).contains(&part.len());
         for (at, part) in self
             .received_at
@@ -327,6 +346,7 @@ impl StoredCheckpoint {
                 *stored = part;
             }
         }
+        is_complete
     }
 }
 

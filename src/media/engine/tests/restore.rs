@@ -3,7 +3,7 @@
 
 use super::takeover::{Call, Kinds};
 use super::*;
-use crate::takeover::snapshot::{JUMP, PathSnapshot, SENT_MAX};
+use crate::takeover::snapshot::JUMP;
 
 impl Call {
     /// An engine dies, another takes its address and goes on from the last checkpoints.
@@ -139,41 +139,41 @@ fn a_v0_call_is_restored_on_a_floating_ip() {
     a_call_is_restored(Kinds::V0);
 }
 
-/// However much is sent, no more than [`SENT_MAX`] packets go out that the last checkpoint does not tell.
 #[test]
-fn nothing_is_sent_beyond_what_a_checkpoint_allows() {
+fn streams_pause_below_the_restore_index_while_checkpoints_are_lost() {
     let mut call = Call::within(Kinds::V1, World::moving(1));
     call.play(0..60);
-    let bob = PeerId(call.bob as u64);
-    let path = |call: &Call| -> PathSnapshot {
-        call.world
-            .standby_snapshot(call.bob)
-            .expect("a checkpoint")
-            .path
-    };
-    let told: Vec<_> = path(&call)
-        .streams
-        .iter()
-        .map(|s| (s.ssrc, s.index))
-        .collect();
-    assert_eq!(told.len(), 2, "sound and pictures");
-    let engine = &mut call.world.engines[0];
-    let peer = engine.peers.get_mut(&bob).expect("it is there");
-    let (ssrc, index) = told[0];
-    let sender = peer.transport.sender().expect("connected");
-    let mut sent = 0;
-    for number in 1..=2 * SENT_MAX {
-        let mut packet = vec![0x80, 111, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3];
-        packet[2..4].copy_from_slice(
-            &(index as u16)
-                .wrapping_add(500 + number as u16)
-                .to_be_bytes(),
-        );
-        packet[8..12].copy_from_slice(&ssrc.to_be_bytes());
-        packet.resize(64, 0);
-        sent += u32::from(sender.protect_rtp(&mut packet, 15).is_some());
+    // The standby receives this checkpoint and no later one.
+    let stored = call.world.standby_snapshot(call.bob).expect("a checkpoint");
+    let end = JUMP as u16 + 1_000;
+    call.play(60..end);
+    let before = call.heard();
+    assert_eq!(stored.path.streams.len(), 2, "audio and video");
+    for stream in &stored.path.streams {
+        let last = before[&stream.ssrc].last().expect("packets arrived");
+        let sent = u64::from(last.wrapping_sub(stream.index as u16));
+        assert!((JUMP - 100..=JUMP).contains(&sent), "{sent} packets");
     }
-    assert!(sent <= SENT_MAX && sent > SENT_MAX / 2, "{sent}");
-    let highest = sender.index(ssrc).expect("it was sent under");
-    assert!(highest < index + JUMP, "whoever goes on begins beyond it");
+
+    let bob = PeerId(call.bob as u64);
+    let grant = call
+        .world
+        .events
+        .iter()
+        .rev()
+        .find_map(|(_, event)| match event {
+            Event::Checkpoint { peer, credit, .. } if *peer == bob => Some(Command::GrantCredit {
+                peer: bob,
+                credit: credit.clone(),
+            }),
+            _ => None,
+        });
+    call.world.clients[call.bob].rtp.clear();
+    call.world.command(0, grant.expect("a checkpoint"));
+    call.play(end..end + 200);
+    let after = call.heard();
+    for (ssrc, before) in before {
+        let gap = after[&ssrc][0].wrapping_sub(before[before.len() - 1]);
+        assert!(gap < 100, "a paused stream used {gap} sequence numbers");
+    }
 }

@@ -206,7 +206,7 @@ impl World {
     /// The newest checkpoint of a client's connection.
     pub(super) fn snapshot(&self, client: usize) -> Option<TransportSnapshot> {
         self.events.iter().rev().find_map(|(_, event)| match event {
-            Event::Checkpoint { peer, snapshot } if *peer == PeerId(client as u64) => {
+            Event::Checkpoint { peer, snapshot, .. } if *peer == PeerId(client as u64) => {
                 Some(snapshot.transport.clone())
             }
             _ => None,
@@ -217,7 +217,7 @@ impl World {
     pub(super) fn standby_snapshot(&self, client: usize) -> Option<ParsedSnapshot> {
         let events = self.events.iter().zip(&self.happened_at).rev();
         let mut of_client = events.filter_map(|((_, event), at)| match event {
-            Event::Checkpoint { peer, snapshot } if *peer == PeerId(client as u64) => {
+            Event::Checkpoint { peer, snapshot, .. } if *peer == PeerId(client as u64) => {
                 Some((at, snapshot))
             }
             _ => None,

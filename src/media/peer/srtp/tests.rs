@@ -214,7 +214,6 @@ fn a_session_continues_at_another_sender_with_new_sources() {
 #[test]
 fn a_stream_goes_on_at_another_sender_beyond_what_may_have_been_sent() {
     const JUMP: u64 = 1 << 13;
-    const ALLOWED: u32 = 1 << 12;
     for profile in PROFILES {
         let (mut sender, mut receiver) = pair(profile);
         let mut indices = std::collections::BTreeSet::new();
@@ -222,10 +221,16 @@ fn a_stream_goes_on_at_another_sender_beyond_what_may_have_been_sent() {
         // The one before the first.
         let mut told = 29_999;
         for _hop in 0..12 {
-            sender.allow(ALLOWED);
             told = sender.index(42).unwrap_or(told);
+            sender.lower_limit(
+                42,
+                IndexLimit {
+                    rtp: told + JUMP,
+                    rtcp: 0,
+                },
+            );
             // More than is allowed: it stops by itself.
-            for _ in 0..ALLOWED + 50 {
+            for _ in 0..JUMP + 50 {
                 let packet = rtp(42, sequence, b"sound");
                 let mut buf = packet.clone();
                 buf.resize(packet.len() + RTP_OVERHEAD_MAX, 0);

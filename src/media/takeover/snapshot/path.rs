@@ -5,7 +5,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use flotilla_model::id::TrackSid;
+use flotilla_model::cluster::LivenessEpoch;
+use flotilla_model::id::{NodeId, TrackSid};
 use minicbor::{Decode, Decoder, Encode, decode};
 
 use crate::command::Settings;
@@ -16,16 +17,14 @@ pub(crate) const STREAMS_MAX: usize = 512;
 /// Generations of credentials, as [`crate::peer::ice`] keeps.
 const GENERATIONS_MAX: usize = 3;
 
-/// How far another node must begin beyond what a checkpoint says was sent under an SSRC.
+/// Number of SRTP indices that a new home skips on each restored SSRC.
 ///
-/// The old home sends at most [`SENT_MAX`] packets of each stream between two checkpoints and makes one every half
-/// second, so that even one that is lost on its way leaves room. It must stay below 2^15, from where
-/// on a receiver takes the sequence number for one of the past (RFC 3711 §3.3.1); three homes in a row
-/// may begin without sending anything.
+/// [Send credit](crate::takeover::credit) keeps the previous home within this range. A receiver follows
+/// a step below 2^15 (RFC 3711 §3.3.1), which allows three consecutive takeovers without a packet.
 pub const JUMP: u64 = 1 << 13;
 
-/// Packets that a connection may send of a stream after a checkpoint before it must make another.
-pub const SENT_MAX: u32 = 1 << 12;
+/// Number of SRTCP indices that a new home skips.
+pub const RTCP_JUMP: u32 = 1 << 16;
 
 /// A client's path, its ICE credentials, and the position of each stream that it receives.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
@@ -48,6 +47,9 @@ pub struct PathSnapshot {
     /// The floating IP at the node's end of the path. The shell sets it in checkpoints.
     #[n(5)]
     pub floating_ip: Option<IpAddr>,
+    /// The only node that may restore this path from a checkpoint, and only in this liveness epoch.
+    #[n(6)]
+    pub successor: Option<(NodeId, LivenessEpoch)>,
 }
 
 /// One subscription as its client knows it.
