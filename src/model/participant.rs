@@ -188,6 +188,9 @@ pub struct Presence {
     /// Times that a new join has taken over its sid.
     #[n(2)]
     pub rejoins: u8,
+    /// Number of home changes since the client joined. It selects the home's range of DTLS record numbers.
+    #[n(3)]
+    pub moves: u32,
 }
 
 impl Presence {

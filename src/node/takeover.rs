@@ -114,7 +114,10 @@ impl SessionRef {
         let mut media = RestoredMedia::new(participant);
         let client = &participant.client;
         let single = client.single_peer_connection;
-        for (target, snapshot) in connections {
+        for (target, mut snapshot) in connections {
+            snapshot
+                .transport
+                .select_record_range(participant.presence.moves);
             let peer = self.key.peer(target);
             media.subscribed.extend(
                 snapshot

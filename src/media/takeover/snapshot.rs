@@ -46,7 +46,8 @@ pub struct Descriptions {
 /// A complete snapshot, ready for [`Command::RestorePeer`](crate::command::Command::RestorePeer).
 #[derive(Clone, Debug)]
 pub struct ParsedSnapshot {
-    pub(crate) transport: TransportSnapshot,
+    /// DTLS, SRTP and SCTP state.
+    pub transport: TransportSnapshot,
     pub(crate) path: PathSnapshot,
     /// Offer and answer.
     pub(crate) descriptions: (Parsed, Parsed),

@@ -255,6 +255,7 @@ impl State {
         before.presence.imported_from.as_ref()?;
         let mut after = Participant::clone(before);
         after.home = rehome.home;
+        after.presence.moves = after.presence.moves.saturating_add(1);
         self.begin_term(context.at, &rehome.room, &mut after);
         Some((Arc::clone(before), after))
     }
@@ -329,6 +330,7 @@ impl super::edit::Edit<'_> {
             // In a later term the participant's epoch is above the room's.
             participant.epoch = epoch.max(Epoch(participant.epoch.0.saturating_add(1)));
             participant.presence.awaits_client = awaits_client;
+            participant.presence.moves = participant.presence.moves.saturating_add(1);
         });
         self.push(RoomEvent::ParticipantMoved {
             participant: after,

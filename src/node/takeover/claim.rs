@@ -83,8 +83,17 @@ impl Takeover {
         }
         replies.push(self.local_reply(room, sid));
         let decision = claim.decide(None, &replies);
+        let state = self.group.state();
+        // After a further move, the participant's record range belongs to the next home.
+        let participant = claim
+            .session
+            .participant(&state)
+            .filter(|one| one.home == self.node);
         let open = |sealed: &[u8]| {
-            let snapshot: ConnectionSnapshot = self.cipher.open(sid, sealed)?;
+            let mut snapshot: ConnectionSnapshot = self.cipher.open(sid, sealed)?;
+            snapshot
+                .transport
+                .select_record_range(participant?.presence.moves);
             Some(Box::new(snapshot.transport))
         };
         let newest = decision.checkpoint.map(|index| &replies[index]);

@@ -156,6 +156,11 @@ impl DtlsSnapshot {
     pub(super) fn skip(&self, records: u32) -> Self {
         self.at(self.sequence.saturating_add(u64::from(records)))
     }
+
+    /// Raises the next record number to at least `sequence`.
+    pub(crate) fn advance_to(&mut self, sequence: u64) {
+        self.sequence = self.sequence.max(sequence);
+    }
 }
 
 /// Returns the highest encrypted record number in an outgoing datagram, plus one.

@@ -548,3 +548,29 @@ proptest! {
         });
     }
 }
+
+#[test]
+fn two_homes_restoring_one_snapshot_use_different_record_numbers() {
+    let mut call = Call::connected(ChannelPlan::Server);
+    let checkpoint = call.server.export().expect("connected");
+    for moves in [1, 2] {
+        let mut snapshot = checkpoint.clone();
+        snapshot.select_record_range(moves);
+        let skip = Skip {
+            records: 1 << 24,
+            rtcp: 1000,
+        };
+        let plan = config(ChannelPlan::Server);
+        call.server =
+            Transport::import(call.now, &plan, &snapshot, skip, &mut call.rng).expect("imports");
+        call.server
+            .set_remote(call.now, &remote(&call.client.dtls))
+            .expect("the parameters match");
+        call.client.server = call.server.local_credentials().clone();
+        call.client.next_check = call.now;
+        call.client.sctp = Some(sctp::tests::Client::new(call.now));
+        call.opened.clear();
+        // The client's replay window would drop repeated record numbers.
+        assert!(call.run(Duration::from_millis(500), |call| call.opened.len() == 3));
+    }
+}

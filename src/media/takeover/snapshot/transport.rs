@@ -72,6 +72,12 @@ impl<'b, C> Decode<'b, C> for TransportSnapshot {
 }
 
 impl TransportSnapshot {
+    /// Advances to the DTLS record numbers of the home after `moves` moves. Each home has 2^28 numbers,
+    /// so two homes that restore the same snapshot use different nonces.
+    pub fn select_record_range(&mut self, moves: u32) {
+        self.0.dtls.advance_to(u64::from(moves) << 28);
+    }
+
     /// The certificate that the client was shown.
     #[must_use]
     pub fn shown(&self) -> Fingerprint {
