@@ -1,11 +1,9 @@
-//! The rooms as this node serves them: which sessions are here, and how events, data messages and
-//! speaker levels find them and the other nodes.
+//! Routes room events, data messages and speaker levels to local sessions and to other nodes.
 //!
-//! The feed task ([`crate::control`]) brings changes of the log in order, sessions and the API bring
-//! data, shards bring levels, the mesh brings what other nodes sent. The hub knows the state as of
-//! the last change it has passed on, so that a message and a join are always in one order: whoever
-//! was in the room before a message gets it, whoever joins right after gets it from the cache.
-//! What follows from what is decided by [`rooms::Rooms`], which knows no lock and no clock.
+//! Inputs come from the change feed ([`crate::control`]), sessions, the API, shards and the mesh.
+//! The hub routes by the state of the last dispatched change, which orders each message relative to
+//! each join. A participant whose join is dispatched late gets the missed messages from a cache.
+//! The routing logic is in [`rooms::Rooms`], which uses no lock or clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,11 +27,11 @@ pub mod rooms;
 
 use rooms::{Outgoing, Rooms};
 
-/// How often the hub checks whether paused senders may go on. A higher value leaves readers idle, a
-/// lower one costs processor time.
+/// Interval for checking whether paused senders can resume. A higher value leaves receivers idle; a
+/// lower one costs CPU.
 const PACE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Cheap to clone.
+/// The node's router for room events, data messages and speaker levels. Cheap to clone.
 #[derive(Clone)]
 pub struct Hub {
     shared: Arc<Shared>,
@@ -43,15 +41,15 @@ struct Shared {
     mesh: Mesh,
     metrics: Arc<Metrics>,
     calls: calls::Calls,
-    /// Touched by the feed task, by sessions and by the mesh; nothing waits while it is held.
+    /// Shared by the feed task, sessions and the mesh. No holder of the lock blocks.
     rooms: Mutex<Rooms>,
     sessions_ended: AtomicU64,
-    /// A sender is paused.
+    /// Wakes the backpressure task when a sender is paused.
     paused: Notify,
 }
 
 impl Hub {
-    /// Without rooms.
+    /// Creates a hub with no rooms.
     #[must_use]
     pub fn new(node: NodeId, mesh: Mesh, metrics: Arc<Metrics>) -> Self {
         Self {
@@ -73,8 +71,8 @@ impl Hub {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the rooms. What follows for other nodes is handed to the mesh before anybody else changes
-    /// them, so that it goes out in the order in which it came about.
+    /// Mutates the rooms and queues the resulting mesh messages. Queuing under the lock preserves
+    /// their order.
     fn change<T>(&self, act: impl FnOnce(&mut Rooms, Instant) -> T) -> T {
         let mut rooms = self.lock();
         let result = act(&mut rooms, Instant::now());
@@ -103,7 +101,7 @@ impl Hub {
         result
     }
 
-    /// A session begins, before its join: it hears every event of the room from now on.
+    /// Registers a session before its join commits, so that it receives all later room events.
     pub fn register(
         &self,
         room: &RoomName,
@@ -114,8 +112,8 @@ impl Hub {
         self.lock().register(room, sid, identity, inbox);
     }
 
-    /// The same for a session that takes over a participant of another node. Refused (`false`) if
-    /// one of this sid is here already.
+    /// Registers a session that takes over a participant from another node. Returns false if the
+    /// sid is already registered.
     #[must_use]
     pub fn register_adopting(
         &self,
@@ -128,13 +126,13 @@ impl Hub {
             .register_adopting(Instant::now(), room, sid, identity, inbox)
     }
 
-    /// Whether somebody has come from another node within this time.
+    /// Returns whether any local session was taken over from another node less than `within` ago.
     #[must_use]
     pub fn has_newcomers(&self, within: Duration) -> bool {
         self.lock().has_newcomers(Instant::now(), within)
     }
 
-    /// Whether a session of this sid is here.
+    /// Returns whether this node has a session with this sid.
     #[must_use]
     pub fn has_session(&self, room: &RoomName, sid: &ParticipantSid) -> bool {
         self.lock().has_session(room, sid)
@@ -146,19 +144,19 @@ impl Hub {
         &self.shared.mesh
     }
 
-    /// A session ended.
+    /// Removes a session that has ended.
     pub fn unregister(&self, room: &RoomName, sid: &ParticipantSid) {
         self.lock().unregister(room, sid);
         self.shared.sessions_ended.fetch_add(1, Ordering::Release);
     }
 
-    /// How many sessions have ended here.
+    /// Returns the number of sessions that have ended on this node.
     #[must_use]
     pub fn sessions_ended(&self) -> u64 {
         self.shared.sessions_ended.load(Ordering::Acquire)
     }
 
-    /// The session to resume: the one with this sid, or without a sid the identity's present one.
+    /// Finds the session to resume by `sid`, or the identity's current session if `sid` is `None`.
     #[must_use]
     pub fn find(
         &self,
@@ -169,34 +167,35 @@ impl Hub {
         self.lock().find(room, identity, sid)
     }
 
-    /// How many sessions are here.
+    /// Returns the number of local sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.lock().session_count()
     }
 
-    /// Whether a session is here whose participant has another home.
+    /// Returns whether a local session's participant has another home in `state`, or has left.
     #[must_use]
     pub fn has_strays(&self, state: &State) -> bool {
         self.lock().has_strays(state)
     }
 
-    /// Every session here gets this message.
+    /// Delivers a message to every local session.
     pub fn broadcast(&self, message: impl Fn() -> Message) {
         self.lock().broadcast(message);
     }
 
-    /// Passes a change on. Called in log order.
+    /// Dispatches a committed change to the local sessions. Must be called in log order.
     pub fn pass_on(&self, change: &Arc<Change>) {
         self.change(|rooms, now| rooms.pass_on(now, UnixMillis(wall_clock_ms()), change));
     }
 
-    /// The feed begins, or had a gap: sessions find out by themselves what they missed.
+    /// Resets to `state` at the start of the change feed or after a gap. Each session receives the
+    /// snapshot to resynchronize.
     pub fn restart(&self, state: Arc<State>) {
         self.change(|rooms, now| rooms.restart(now, UnixMillis(wall_clock_ms()), state));
     }
 
-    /// Sends a message of a local participant, or of the API, to all its readers.
+    /// Sends a data message from a local participant or the API to all its recipients.
     pub fn distribute(&self, name: &RoomName, message: Arc<DataOut>, pending: Pending) {
         if let Some((_, caller)) = caller_of(
             message.content,
@@ -207,29 +206,29 @@ impl Hub {
         self.change(|rooms, now| rooms.distribute(now, name, message, pending));
     }
 
-    /// The `PerformRpc` calls that wait here.
+    /// Returns this node's pending `PerformRpc` calls.
     #[must_use]
     pub fn calls(&self) -> &calls::Calls {
         &self.shared.calls
     }
 
-    /// Forgets what has been kept for long enough. To be called every few seconds.
+    /// Evicts expired entries from the replay caches. Call every few seconds.
     pub fn forget_old(&self) {
         self.change(|rooms, now| rooms.forget_old(now));
     }
 
-    /// Remembers a nonce of the API's `SendData`; whether it is new.
+    /// Records the nonce of a `SendData` API call. Returns false for a duplicate.
     #[must_use]
     pub fn is_new_nonce(&self, name: &RoomName, nonce: Option<[u8; 16]>) -> bool {
         self.lock().is_new_nonce(name, nonce)
     }
 
-    /// Passes on what a shard heard of tracks published here.
+    /// Distributes the audio levels of locally published tracks.
     pub fn speak(&self, levels: &[(TrackSid, f32)]) {
         self.change(|rooms, _| rooms.speak(levels));
     }
 
-    /// Takes what another node sent.
+    /// Handles a mesh message from another node.
     pub fn receive(&self, inbound: Inbound) {
         if let Body::Data(data) = &inbound.body
             && let Some((_, caller)) =
@@ -240,8 +239,8 @@ impl Hub {
         self.change(|rooms, now| rooms.receive(now, inbound));
     }
 
-    /// Lets senders go on when their readers have caught up. Looks every [`PACE_INTERVAL`] while any is paused, and
-    /// sleeps otherwise. Does not end.
+    /// Runs forever, resuming paused senders once their receivers have caught up. Polls every
+    /// [`PACE_INTERVAL`], but only while a sender is paused.
     pub async fn pace(&self) {
         loop {
             self.shared.paused.notified().await;

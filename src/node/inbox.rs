@@ -1,4 +1,4 @@
-//! What reaches a session's task: one bounded queue, with a policy for the moment it is full.
+//! The bounded input queue of a session task, with an overflow policy for each kind of message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,94 +20,93 @@ pub mod connection;
 
 use connection::Connection;
 
-/// Messages that may wait for a session. If there are more, the session cannot catch up, and its
-/// client must resume.
+/// Inbox capacity in messages. On overflow the session ends and its client must resume.
 const INBOX_MAX: usize = 64 * 1024;
-/// Places that reliable data of others leaves free, so that data alone never ends a session. Its
-/// senders are slowed down long before ([`Share`]).
+/// Slots that reliable data must leave free, so that data alone never overflows an inbox.
+/// Backpressure ([`Share`]) slows senders long before this limit.
 const RESERVED: usize = INBOX_MAX / 4;
-/// Places that lossy messages leave free.
+/// Slots that lossy messages must leave free.
 const RESERVED_LOSSY: usize = INBOX_MAX / 2;
 
 /// A message for a session.
 #[derive(Debug)]
 pub enum Message {
-    /// One event of the log, of the session's room.
+    /// A committed event in the session's room.
     Event {
-        /// The change it belongs to.
+        /// The change that contains the event.
         change: Arc<Change>,
-        /// Its place in the change.
+        /// Index into the change's events.
         index: usize,
     },
-    /// The engine reports.
+    /// An event from the media engine.
     Media(media::Event),
-    /// The client sends data.
+    /// A data message from this session's client.
     Sent {
-        /// On which connection.
+        /// The peer connection that received the message.
         target: Target,
-        /// On which channel.
+        /// The data channel that received the message.
         channel: media::Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// The engine's number for it, for its receipt.
+        /// The engine's id for the message, used to confirm its delivery.
         number: u64,
-        /// Kept until the readers have it.
+        /// Share of the sender's backlog, held until the recipients have the message.
         share: Share,
     },
-    /// Data of another client, which is slowed down until this one has it.
+    /// A data message for this client. Holding the share applies backpressure to the sender.
     Data(Arc<DataOut>, Option<Share>),
-    /// Somebody else sent data before they knew that the session is here.
+    /// A data message routed before the sender's node applied this session's move.
     EarlyData(Arc<DataOut>),
-    /// Whether other nodes still have to repeat messages for the session.
+    /// Whether replay requests to other nodes are outstanding for this session.
     RepeatsPending(bool),
-    /// Loudness of tracks.
+    /// Audio levels by track.
     Speakers(Arc<[(TrackSid, f32)]>),
-    /// The client says something on this connection.
+    /// A signalling request from the client.
     Request {
-        /// Which connection.
+        /// Id of the signal connection.
         connection: u64,
-        /// What.
+        /// The decoded request.
         request: Box<SignalRequest>,
     },
-    /// The first connection is up.
+    /// The first signal connection is established.
     Connected(Connection),
-    /// The client is back on another connection.
+    /// The client resumes on a new signal connection.
     Resume(Box<Resuming>, Connection),
-    /// A connection is gone; 0: the first one never came.
+    /// A signal connection closed.
     SignalClosed {
-        /// Which.
+        /// Id of the connection, or 0 if the first connection was never established.
         connection: u64,
     },
     /// A snapshot of one of the session's connections, for its standbys.
     Checkpoint(Target, Box<ConnectionSnapshot>, SendCredit),
-    /// Another node serves the participant since this epoch: the session ends at once, and the
-    /// sender hears of it.
+    /// Another node serves the participant from this epoch. The session ends at once and signals
+    /// the channel.
     LetGo(Epoch, oneshot::Sender<()>),
     /// The media engine lost its state.
     EngineLost {
-        /// What was received from this session's client was the cause.
+        /// Whether a packet from this session's client caused the failure.
         is_cause: bool,
     },
-    /// Events were lost: the state as it is now.
+    /// The current state, sent after a gap in the change feed.
     Snapshot(Arc<State>),
-    /// The node is being emptied.
+    /// The node is draining.
     Drain,
-    /// The node may not serve any more, and others may.
+    /// The node's lease expired, so other nodes may take over its participants.
     LeaseLapsed,
-    /// The node may serve again.
+    /// The node has a valid lease again.
     LeaseHolds,
-    /// The node stops.
+    /// The node is shutting down.
     Shutdown,
 }
 
-/// The sending end. Cheap to clone.
+/// The sending half of a session's inbox. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Inbox {
     queue: mpsc::Sender<Message>,
     overrun: Arc<AtomicBool>,
 }
 
-/// The receiving end.
+/// The receiving half of a session's inbox.
 #[derive(Debug)]
 pub struct Outlet {
     queue: mpsc::Receiver<Message>,
@@ -115,7 +114,7 @@ pub struct Outlet {
 }
 
 impl Inbox {
-    /// Both ends of a new queue.
+    /// Creates an empty inbox and returns both halves.
     #[must_use]
     pub fn new() -> (Self, Outlet) {
         let (sender, receiver) = mpsc::channel(INBOX_MAX);
@@ -131,41 +130,39 @@ impl Inbox {
         (inbox, outlet)
     }
 
-    /// For what must arrive. If the queue is full, the session is marked as overrun and ends: it
-    /// cannot go on with a gap.
+    /// Queues a message that must not be lost. If the queue is full, marks the session as overrun,
+    /// which ends it.
     pub fn deliver(&self, message: Message) {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.queue.try_send(message) {
             self.overrun.store(true, Ordering::Relaxed);
         }
     }
 
-    /// For what may be lost: dropped when the queue is half full. Returns whether it was taken.
+    /// Queues a lossy message. Drops it and returns false if the queue is half full.
     pub fn offer(&self, message: Message) -> bool {
         self.queue.capacity() > RESERVED_LOSSY && self.queue.try_send(message).is_ok()
     }
 
-    /// For reliable data of others: dropped if the session is too far behind. Returns whether it
-    /// was taken.
+    /// Queues reliable data. Drops it and returns false if the queue is three quarters full.
     pub fn pass(&self, message: Message) -> bool {
         self.queue.capacity() > RESERVED && self.queue.try_send(message).is_ok()
     }
 
-    /// Whether the session is there and has taken all that was sent to it.
+    /// Returns whether the inbox is open and empty.
     #[must_use]
     pub fn keeps_up(&self) -> bool {
         !self.queue.is_closed() && self.queue.capacity() == INBOX_MAX
     }
 
-    /// For a sender that can wait, such as the client's own socket. Returns whether the session is
-    /// still there.
+    /// Queues a message, waiting for capacity. Returns false if the session has ended.
     pub async fn send(&self, message: Message) -> bool {
         self.queue.send(message).await.is_ok()
     }
 }
 
 impl Outlet {
-    /// The next message; `None` if there is none left and no sender either, or if the session was
-    /// overrun. Cancel safe.
+    /// Receives the next message. Returns `None` if the inbox is overrun, or closed and empty.
+    /// Cancel safe.
     pub async fn receive(&mut self) -> Option<Message> {
         if self.overrun.load(Ordering::Relaxed) {
             return None;
@@ -173,12 +170,12 @@ impl Outlet {
         self.queue.recv().await
     }
 
-    /// The next message if there is one.
+    /// Returns the next message without waiting.
     pub fn try_receive(&mut self) -> Option<Message> {
         self.queue.try_recv().ok()
     }
 
-    /// Whether messages that must arrive were lost.
+    /// Returns whether [`Inbox::deliver`] dropped a message because the queue was full.
     #[must_use]
     pub fn is_overrun(&self) -> bool {
         self.overrun.load(Ordering::Relaxed)
@@ -190,7 +187,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn full_queue_drops_what_may_be_lost_and_marks_overrun() {
+    async fn full_inbox_drops_lossy_then_reliable_data_then_overruns() {
         let (inbox, mut outlet) = Inbox::new();
         let mut taken = 0;
         while inbox.offer(Message::Shutdown) {

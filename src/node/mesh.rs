@@ -1,12 +1,12 @@
-//! The mesh: what nodes tell each other beside consensus and media.
+//! The mesh: gRPC streams for all traffic between nodes except Raft and media.
 //!
 //! ```text
 //! hub ─ send(node, body) ─ link task ══ ordered stream, acknowledged ══ service ─ inbound ─ hub
 //! ```
 //!
-//! One stream per direction and pair of nodes. Reliable frames carry a sequence, are kept until
-//! acknowledged and resent after a broken connection, so that data packets stay in order and none is
-//! lost. Links also tell which nodes answer, which is what failure detection goes by.
+//! Each pair of nodes has one link per direction. Reliable frames have sequence numbers, are
+//! buffered until acknowledged, and are retransmitted after a reconnect. The mesh also collects
+//! liveness data for the failure detector.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -65,56 +65,57 @@ pub fn software_version() -> String {
     FORMATS.label(env!("CARGO_PKG_VERSION"))
 }
 
-/// Silence after which a node is unreachable, unless the configuration says otherwise.
+/// Default failure timeout: a node that is silent for longer is unreachable.
 const BOUND: Duration = Duration::from_millis(500);
 
-/// The same for a node of another region. Only detours go by it, so pings can be rare.
+/// Failure timeout for nodes in other regions. It only triggers detours, so pings can be
+/// infrequent.
 pub const REMOTE_BOUND: Duration = Duration::from_secs(2);
-/// Silence after which calls do not wait for a node: above two pings to another region.
+/// Silence after which RPCs skip a node. Longer than two cross-region ping intervals.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
-/// Bodies from all nodes waiting for the hub. When it is full, links wait: the senders keep.
+/// Capacity of the queue from the mesh to the hub. A full queue applies backpressure to the links.
 pub const INBOUND_MAX: usize = 8192;
 
-/// A body from another node.
+/// A message received from another node.
 #[derive(Debug)]
 pub struct Inbound {
-    /// Who sent it.
+    /// The sending node.
     pub from: NodeId,
-    /// Which start of that node. The log may not know it yet.
+    /// The sender's boot id, which may not be in the log yet.
     pub boot: BootId,
-    /// What.
+    /// Message content.
     pub body: Body,
 }
 
-/// What is known of a link.
+/// Status of the link to one node.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Health {
-    /// The stream is open and was welcomed.
+    /// Whether the stream is open and its handshake is complete.
     pub connected: bool,
-    /// When the node last answered.
+    /// Time of the node's last response.
     pub heard: Option<Instant>,
-    /// When the link was made.
+    /// When the link was created.
     pub since: Option<Instant>,
-    /// Time of the last heartbeat's return.
+    /// RTT of the last heartbeat.
     pub round_trip: Option<Duration>,
-    /// Process that answered last.
+    /// Boot id of the process that responded last.
     pub boot: Option<BootId>,
 }
 
-/// Who we are on the mesh.
+/// The identity that this node presents on the mesh.
 #[derive(Clone)]
 pub struct Own {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// This start.
+    /// This process's boot id.
     pub boot: BootId,
     /// The cluster's id.
     pub cluster_id: String,
-    /// Hash of the settings that must be equal.
+    /// Hash of the settings that must be equal on all nodes.
     pub config_hash: [u8; 32],
 }
 
-/// The sending side; cheap to clone.
+/// The sending side of the mesh. Cheap to clone.
 #[derive(Clone)]
 pub struct Mesh {
     shared: Arc<Shared>,
@@ -129,7 +130,7 @@ struct Shared {
     /// Written by link tasks, read by failure detection and the admin API.
     health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
     signs: Signs,
-    /// Of nodes of other regions. Leases and verdicts do not see them.
+    /// Liveness of nodes in other regions. Leases and the failure detector ignore it.
     remote_signs: Signs,
     bound: Duration,
 }
@@ -137,7 +138,7 @@ struct Shared {
 struct Link {
     address: String,
     queue: Queue,
-    /// Something is known of the node that is worth another try.
+    /// Interrupts the reconnect backoff.
     hurry: Arc<Notify>,
     tasks: [AbortHandle; 2],
 }
@@ -151,13 +152,13 @@ impl Drop for Link {
 }
 
 impl Mesh {
-    /// A mesh without links.
+    /// Creates a mesh with no links and the default failure timeout.
     #[must_use]
     pub fn new(own: Own, channels: Channels, metrics: Arc<Metrics>) -> Self {
         Self::bounded(own, channels, metrics, BOUND)
     }
 
-    /// A mesh without links that looks for nodes silent for longer than `bound`.
+    /// Creates a mesh with no links and `bound` as its failure timeout.
     #[must_use]
     pub fn bounded(own: Own, channels: Channels, metrics: Arc<Metrics>, bound: Duration) -> Self {
         Self {
@@ -174,14 +175,16 @@ impl Mesh {
         }
     }
 
-    /// Sends to a node; `reliable` bodies arrive in order and once as long as the node lives, and at its
-    /// next start if they were under way when it ended. Returns whether the link took it.
+    /// Queues a message for a node. Returns false if there is no link or its queue is full.
+    ///
+    /// Reliable messages arrive once and in order. If the node restarts, its next boot receives the
+    /// unacknowledged ones.
     pub fn send(&self, to: NodeId, body: Body, reliable: bool) -> bool {
         self.post(to, None, body, reliable, None)
     }
 
-    /// As [`Mesh::send`], for one start of the node: another one does not get what was under way when it
-    /// answered first. The receipt is held until the node has said that it has it.
+    /// Like [`Mesh::send`], but for one boot: the message is discarded if the link detects that
+    /// this boot has ended. Holds `receipt` until the node acknowledges the message.
     pub fn send_to_start(
         &self,
         to: NodeId,
@@ -193,8 +196,8 @@ impl Mesh {
         self.post(to, Some(boot), body, reliable, receipt)
     }
 
-    /// Keeps a message's share while the link to a node is busy, so that the sender waits for the
-    /// link.
+    /// Holds a backlog share while the link to `to` is congested, which applies backpressure to the
+    /// sender.
     pub fn keep_while_busy(&self, to: NodeId, share: Share) {
         if let Some(link) = lock(&self.shared.links).get(&to) {
             link.queue.keep_while_busy(share);
@@ -224,13 +227,13 @@ impl Mesh {
         taken
     }
 
-    /// Makes the links fit: one to each of these nodes, at this address. Called whenever the log says something of
-    /// nodes, so links that are down are tried at once: one of them may be back.
+    /// Opens and closes links to match `nodes`, which maps ids to cluster addresses. Disconnected
+    /// links retry at once, since a change to the node table may mean a recovery.
     pub fn set_nodes(&self, nodes: &BTreeMap<NodeId, String>) {
         self.set_all_nodes(nodes, &BTreeMap::new());
     }
 
-    /// The same with the nodes of other regions.
+    /// Like [`Mesh::set_nodes`], but also links to the `remote` nodes in other regions.
     pub fn set_all_nodes(
         &self,
         nodes: &BTreeMap<NodeId, String>,
@@ -308,13 +311,13 @@ impl Mesh {
         }
     }
 
-    /// The other nodes' signs of life.
+    /// Returns the liveness table for this region's nodes.
     #[must_use]
     pub fn signs(&self) -> &Signs {
         &self.shared.signs
     }
 
-    /// The signs of life of the other regions' nodes.
+    /// Returns the liveness table for nodes in other regions.
     #[must_use]
     pub fn remote_signs(&self) -> &Signs {
         &self.shared.remote_signs
@@ -326,14 +329,15 @@ impl Mesh {
             .map_or(self.signs(), |_| self.remote_signs())
     }
 
-    /// Silence after which a node is unreachable.
+    /// Returns the failure timeout for `node`.
     fn bound_of(&self, node: NodeId) -> Duration {
         self.remote_signs()
             .of(node)
             .map_or(self.shared.bound, |_| REMOTE_BOUND)
     }
 
-    /// Whether a node's port is closed, or nothing of it has arrived lately by any way.
+    /// Returns whether a node refuses connections, or has been silent both directly and over
+    /// detours.
     #[must_use]
     pub fn is_unreachable(&self, node: NodeId) -> bool {
         self.signs_of(node).of(node).is_some_and(|sign| {
@@ -343,7 +347,7 @@ impl Mesh {
         })
     }
 
-    /// The start of a node that answered last.
+    /// Returns the boot id in the node's last response.
     #[must_use]
     pub fn boot_of(&self, node: NodeId) -> Option<BootId> {
         let own = &self.shared.own;
@@ -364,8 +368,8 @@ impl Mesh {
         &self.shared.channels
     }
 
-    /// Asks `whom` what it finds about a start of `node`. `None` if it is not known or does not
-    /// answer.
+    /// Asks node `via` whether a boot of `node` is alive (SWIM's indirect ping). Returns `None` if
+    /// `via` is unknown or does not respond.
     pub async fn inquire(
         &self,
         whom: NodeId,
@@ -384,8 +388,8 @@ impl Mesh {
         ping::inquire(&self.shared.channels, &address, request).await
     }
 
-    /// Connections to `node` go by way of `via` from now on, or directly again: those that are open
-    /// end and are opened anew. Signs of life stay direct.
+    /// Routes connections to `node` through `via`, or directly if `None`. Open connections are
+    /// re-established. Pings always stay direct.
     pub fn set_detour(&self, node: NodeId, via: Option<NodeId>) {
         let links = lock(&self.shared.links);
         let Some(link) = links.get(&node) else {
@@ -402,20 +406,20 @@ impl Mesh {
         self.shared.channels.set_detour(&link.address, tunnel);
     }
 
-    /// Where a node's cluster port is.
+    /// Returns a node's cluster address.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<String> {
         let links = lock(&self.shared.links);
         links.get(&node).map(|link| link.address.clone())
     }
 
-    /// What is known of every link.
+    /// Returns the status of every link.
     #[must_use]
     pub fn health(&self) -> BTreeMap<NodeId, Health> {
         lock(&self.shared.health).clone()
     }
 
-    /// Whether a node answered within this time; this node itself always does.
+    /// Returns whether a node responded less than `within` ago. Always true for the local node.
     #[must_use]
     pub fn is_alive(&self, node: NodeId, within: Duration) -> bool {
         node == self.shared.own.node
@@ -427,7 +431,7 @@ impl Mesh {
             })
     }
 
-    /// Nodes that answer at present.
+    /// Returns the nodes whose link is connected.
     #[must_use]
     pub fn connected(&self) -> Vec<NodeId> {
         lock(&self.shared.health)
@@ -437,7 +441,8 @@ impl Mesh {
             .collect()
     }
 
-    /// Tells a node that a participant is served here now. `None` if it does not answer in time.
+    /// Notifies `node` that this node now serves a participant. Returns `None` on failure or
+    /// timeout.
     pub async fn claim(
         &self,
         node: NodeId,
@@ -452,10 +457,10 @@ impl Mesh {
         Some(reply.ok()?.ok()?.into_inner())
     }
 
-    /// Asks a node to end its process at once (demo).
+    /// Asks a node to kill its own process (demo mode only).
     ///
     /// # Errors
-    /// The other node's refusal, or why it cannot be reached.
+    /// Fails if the node refuses or is unreachable.
     pub async fn crash(&self, node: NodeId) -> Result<(), String> {
         let address = lock(&self.shared.links)
             .get(&node)
@@ -479,13 +484,13 @@ impl Mesh {
         }
     }
 
-    /// Ends all links.
+    /// Closes all links.
     pub fn stop(&self) {
         self.set_nodes(&BTreeMap::new());
     }
 }
 
-/// A poisoned lock still guards usable values: each change under it is a single assignment.
+/// Locks a mutex and ignores poisoning, which is safe because each update is a single assignment.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,15 +1,14 @@
-//! Translates between a session's words for media and the engine's: one to one.
+//! Converts media commands and events between the independent `signal` and `media` crates.
 //!
-//! `signal` and `media` do not know each other. A session's two connections become two peers whose
-//! numbers follow from the session's. Clients' session descriptions are parsed here, in the
-//! session's task, because all media of the shard shares the engine's thread.
+//! A session's two connections become two engine peers, whose ids derive from the session key. SDP
+//! is parsed here, in the session task, to keep that work off the shard's media thread.
 
 use flotilla_media::command::{self as engine, PeerId, PeerRole};
 use flotilla_media::event as engine_event;
 use flotilla_media::takeover::snapshot::TransportSnapshot;
 use flotilla_signal::media::{Command, Event, Restore, Target};
 
-/// A session, unique within the process.
+/// Identifies a session within this process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionKey(pub u64);
 
@@ -20,20 +19,20 @@ impl SessionKey {
         Self(peer.0 >> 1)
     }
 
-    /// Its peer for a connection.
+    /// Returns the peer id of the session's `target` connection.
     #[must_use]
     pub fn peer(self, target: Target) -> PeerId {
         PeerId(self.0 << 1 | u64::from(target == Target::Subscriber))
     }
 
-    /// Both peers it may have.
+    /// Returns the session's publisher and subscriber peer ids.
     #[must_use]
     pub fn peers(self) -> [PeerId; 2] {
         [self.peer(Target::Publisher), self.peer(Target::Subscriber)]
     }
 }
 
-/// Which of its session's connections a peer is.
+/// Returns whether a peer is the publisher or the subscriber connection.
 #[must_use]
 pub fn target(peer: PeerId) -> Target {
     if peer.0 & 1 == 0 {
@@ -43,16 +42,16 @@ pub fn target(peer: PeerId) -> Target {
     }
 }
 
-/// Opened keys of a session's connections.
+/// Decrypted transport snapshots of a session's connections.
 #[derive(Default)]
 pub struct Transports {
     /// The connection that the client publishes on.
     pub publisher: Option<Box<TransportSnapshot>>,
-    /// The one it receives on (v0).
+    /// The connection that the client subscribes on (v0 signalling).
     pub subscriber: Option<Box<TransportSnapshot>>,
 }
 
-/// What a peer of a session that is taken over starts from.
+/// Builds the state from which the engine restores a peer after a takeover.
 fn restore(
     restore: Option<&Restore>,
     only: Option<Target>,
@@ -63,7 +62,7 @@ fn restore(
     let here = |target: Target| only.is_none_or(|only| only == target);
     Some(Box::new(engine::Restore {
         transport: transport.map(|transport| *transport),
-        // Clients describe the connection that they receive on.
+        // A resuming client sends the SDP of its receiving connection only.
         descriptions: restore
             .descriptions
             .clone()
@@ -77,8 +76,8 @@ fn restore(
     }))
 }
 
-/// A session's order as the engine takes it. `single` tells on which peer tracks are received;
-/// `transports` are used up by the creation of the peers.
+/// Converts a session's command to engine commands. If `single` is set, one peer both publishes and
+/// subscribes. Creating the peers consumes `transports`.
 #[must_use]
 pub fn command(
     session: SessionKey,
@@ -197,8 +196,8 @@ pub fn command(
     vec![one]
 }
 
-/// An event of a peer as its session hears it; `None` for those that are no session's, and for what clients
-/// send, which has a message of its own.
+/// Converts an engine event to a session event. Returns `None` for node-wide events, and for data
+/// and checkpoints, which have their own inbox messages.
 #[must_use]
 pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
     use engine_event::Event as From;
@@ -293,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_lead_back_to_their_session() {
+    fn peer_id_maps_back_to_its_session_and_target() {
         let session = SessionKey(7);
         for target in [Target::Publisher, Target::Subscriber] {
             let peer = session.peer(target);

@@ -1,12 +1,13 @@
-//! What becomes of a client's reliable message until every node that is to have it does: while anything holds the
-//! message's receipt, the client is not told that it arrived, and would send it again to whoever takes it over.
+//! Delays the acknowledgement of a client's reliable message until all destination nodes have it.
+//! Until then, the client would retransmit the message after a takeover.
 //!
 //! ```text
-//! engine ─ number ─ session ─ hub ─┬─ link ─ kept until acknowledged ─┐
-//!                                  └─ link ─ kept until acknowledged ─┴─ last one dropped ─ DataSafe ─ engine
+//! engine ─ session ─ hub ─┬─ link ─ held until acknowledged ─┐
+//!                         └─ link ─ held until acknowledged ─┴─ last drop ─ DataSafe ─ engine
 //! ```
 //!
-//! A link that ends by itself has not brought what it kept: only an acknowledgement lets go of a [`Leg`] in earnest.
+//! Each link holds a [`Leg`]. If a link closes without completing it, the message is never
+//! confirmed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,16 +15,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_media::backlog::Share;
 
-/// Kept with a data message while it is under way. Empty if no client sent it.
+/// Guards that accompany a data message in flight. Empty if no client sent the message.
 #[derive(Clone, Default, Debug)]
 pub struct Pending {
-    /// Kept until every node that is to have the message has it.
+    /// Held until every destination node has the message.
     pub receipt: Option<Receipt>,
-    /// Kept until the readers have the message, or are too slow for it.
+    /// Share of the sender's backlog, held until each recipient has received or skipped the
+    /// message.
     pub share: Option<Share>,
 }
 
-/// Held by whatever has the message under way. Cheap to clone.
+/// A guard that confirms a message's delivery when its last clone is dropped. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Receipt(Arc<Open>);
 
@@ -33,7 +35,8 @@ struct Open {
 }
 
 impl Receipt {
-    /// Calls `done` once the last clone is dropped, unless the message was lost on one of its ways.
+    /// Creates a receipt that calls `done` when its last clone is dropped, unless a delivery
+    /// failed.
     #[must_use]
     pub fn new(done: impl FnOnce() + Send + Sync + 'static) -> Self {
         Self(Arc::new(Open {
@@ -42,20 +45,20 @@ impl Receipt {
         }))
     }
 
-    /// For a way by which the message goes to somebody who is to have it.
+    /// Starts tracking the delivery to one destination.
     #[must_use]
     pub fn leg(&self) -> Leg {
         Leg(Some(self.clone()))
     }
 }
 
-/// A way by which a message goes. If it ends before the message has arrived, for example with the process, the message is
-/// lost on it: nobody says that it is safe, and whoever waits has a bound.
+/// The delivery of a message to one destination. Dropping it before completion marks the message as
+/// lost, so the receipt's callback never runs.
 #[derive(Debug)]
 pub struct Leg(Option<Receipt>);
 
 impl Leg {
-    /// The message is where it was to go, or nobody is there any more who would miss it.
+    /// Completes the delivery: the message was acknowledged, or its destination no longer exists.
     pub fn end(mut self) {
         self.0 = None;
     }
@@ -92,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_safe_when_all_have_let_go_and_none_has_lost_it() {
+    fn receipt_confirms_only_if_every_delivery_completes() {
         for is_lost in [false, true] {
             let done = Arc::new(AtomicBool::new(false));
             let told = done.clone();

@@ -1,11 +1,11 @@
-//! Calls to other regions.
+//! Client side of the RPCs between regions.
 //!
 //! ```text
-//! region A: log ─ service ══ feed ══► lead (B's leader) ─ Mirror ─ Import ─ region B: log
+//! region A: log ─ service ══ feed ══► B's leader ─ Mirror ─ Import ─ region B: log
 //!                    ▲
 //!                    ╚══ propose, synchronize ══ Remote (any node of B: API calls, joins)
 //! ```
-//! With one region, each call of [`Remote`] returns at once or goes to the own group.
+//! In a single-region cluster, each [`Remote`] call returns at once or uses the local Raft group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,21 +31,21 @@ use crate::proposal::new_request;
 
 pub mod service;
 
-/// Longest wait for a region that a call can do without.
+/// Timeout for best-effort calls to another region.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Longest wait for a region to commit a command.
+/// Timeout for another region to commit a command.
 const PROPOSE_MAX: Duration = Duration::from_secs(6);
-/// Longest wait for links after a cut. SDKs on the Rust core give a resume 5 s.
+/// Timeout for links to reconnect after a partition. SDKs on the Rust core allow 5 s for a resume.
 const CONTACT_MAX: Duration = Duration::from_millis(2500);
-/// Regions in which one change is tried while its participant moves on.
+/// Maximum attempts to commit a change while its participant keeps moving between regions.
 const ATTEMPTS_MAX: u128 = 4;
 
-/// The way to the other regions. Cheap to clone.
+/// A client for reads and proposals that span regions. Cheap to clone.
 #[derive(Clone)]
 pub struct Remote {
-    /// This region's group.
+    /// This region's Raft group.
     pub group: Group,
-    /// Tells which nodes answer.
+    /// The mesh, for checking which nodes are reachable.
     pub mesh: Mesh,
 }
 
@@ -64,7 +64,7 @@ pub fn client(
         .map_err(|error| Status::unavailable(error.to_string()))
 }
 
-/// A command as it travels between regions.
+/// Encodes a command for sending to another region.
 fn encode(request: RequestId, command: Command) -> Vec<u8> {
     encode_entry(&LoggedCommand {
         at: UnixMillis(0),
@@ -90,8 +90,8 @@ impl Remote {
         self.exchange(Revision(0)).await;
     }
 
-    /// As [`Self::catch_up`], from the moment at which each region has imported `revision`. Returns
-    /// whether any region has confirmed that import.
+    /// Waits until each other region has imported `revision`, then imports that region's changes.
+    /// Returns whether any region confirmed its import.
     async fn exchange(&self, revision: Revision) -> bool {
         let state = self.group.state();
         let deadline = Instant::now() + PATIENCE;
@@ -111,14 +111,15 @@ impl Remote {
         timeout_at(by, imported).await.is_ok()
     }
 
-    /// Whether there are other regions, and this node hears none of them.
+    /// Returns whether other regions exist and none of them is reachable.
     #[must_use]
     pub fn is_alone(&self, state: &State) -> bool {
         let mut others = state.regions.others().peekable();
         others.peek().is_some() && others.all(|(region, _)| !self.hears(state, region))
     }
 
-    /// Gives the links and feeds of the other regions 2.5 s to come back, then does [`Self::catch_up`].
+    /// Waits up to 2.5 s for the links and feeds of other regions to reconnect, then calls
+    /// [`Self::catch_up`].
     pub async fn regain_contact(&self) {
         let is_in_contact = || {
             let (state, links) = (self.group.state(), self.mesh.health());
@@ -138,7 +139,7 @@ impl Remote {
         self.exchange(self.group.state().regions.changed).await
     }
 
-    /// The answers of the regions that have imported `revision` within a second.
+    /// Returns the responses of the regions that import `revision` within a second.
     pub async fn synchronize_all(
         &self,
         revision: Revision,
@@ -186,7 +187,8 @@ impl Remote {
         let begun = Instant::now();
         for attempt in 0..ATTEMPTS_MAX {
             self.catch_up().await;
-            // A log repeats its answer to a known id. The lowest bit tells the commands of one call apart.
+            // The log deduplicates by request id, so each attempt needs a new one. Bit 0 is
+            // reserved to distinguish the commands of one API call.
             let request = RequestId(request.0 ^ (attempt << 1));
             match self.propose_once(request, command.clone()).await {
                 Err(ProposeError::Rejected(Rejection::StaleEpoch)) => {}
@@ -239,7 +241,8 @@ impl Remote {
         }
     }
 
-    /// Also returns the region's revision that has the change.
+    /// Proposes a command in another region. Returns the reply and a revision of that region that
+    /// includes the change.
     async fn propose_in(
         &self,
         state: &State,
@@ -274,8 +277,8 @@ impl Remote {
         Err(failure)
     }
 
-    /// Gets a seat for a join from the room's home region, if the room has `max_participants`. Without
-    /// an answer this region's own count decides, so that an island keeps taking participants.
+    /// Reserves a seat in the room's home region if the room has `max_participants`. Without a
+    /// response the local count decides, so that an isolated region still accepts joins.
     ///
     /// # Errors
     /// [`Rejection::RoomFull`].
@@ -309,7 +312,7 @@ impl Remote {
             Ok(Ok(())) => Ok(()),
             Ok(Err(ProposeError::Rejected(rejection))) => Err(rejection),
             _ => {
-                warn!(room = %join.room, region = %home, "no answer about a seat; the count in this region decides");
+                warn!(room = %join.room, region = %home, "cannot reserve a seat; using this region's participant count");
                 Ok(())
             }
         }
@@ -319,7 +322,7 @@ impl Remote {
         !state.regions.is_silent(region) && !self.answering(state, region).is_empty()
     }
 
-    /// Clients for the nodes of a region that answer. None for a silent region.
+    /// Returns RPC clients for a region's reachable nodes, or none if the region is marked silent.
     fn clients(&self, state: &State, region: &Region) -> Vec<RegionsClient<PeerChannel>> {
         let addresses = self.answering(state, region).into_iter();
         let addresses = addresses.filter(|_| !state.regions.is_silent(region));
@@ -328,7 +331,7 @@ impl Remote {
             .collect()
     }
 
-    /// Cluster addresses of a region's nodes that answer, in random order.
+    /// Returns the cluster addresses of a region's reachable nodes, in random order.
     pub(crate) fn answering(&self, state: &State, region: &Region) -> Vec<String> {
         let nodes = state.nodes_in(region);
         let nodes =

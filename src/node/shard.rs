@@ -1,10 +1,12 @@
 //! A shard: one thread with one UDP port, its clients' connections and one media engine.
 //!
-//! Sessions and the reconciler send orders through a [`ShardHandle`]; events of a peer go straight
-//! to its session's inbox, the rest to the node. The thread owns the engine, so no packet waits for
-//! a lock. After a panic in the engine a new one takes over the socket, the reconciler restores the
-//! relays, and this shard's sessions are taken over as if another node had died: clients resume with
-//! what is kept of them. Only the one whose datagram was the cause starts over.
+//! Sessions and the reconciler send commands through a [`ShardHandle`]. Peer events go to the
+//! session's inbox, and other events to the node. The thread owns the engine, so no packet waits
+//! for a lock.
+//!
+//! After a panic, a new engine reuses the socket and the reconciler restores the relays. Clients
+//! resume from their checkpoints, as after a node failure. Only the client whose packet caused the
+//! panic must rejoin.
 
 use std::collections::HashMap;
 use std::io;
@@ -48,39 +50,40 @@ use connections::Connections;
 use fenced::{Lapsed, STOPPED, lateness};
 use reports::Reports;
 
-/// Orders waiting for the thread. When the queue is full the sender waits (sessions, reconciler) or
-/// drops (data that may be lost).
+/// Capacity of the command queue. When it is full, senders wait and lossy data is dropped.
 const ORDERS_MAX: usize = 16 * 1024;
-/// Node-wide events waiting. When full the newest is dropped: levels are repeated, the rest is for display.
+/// Capacity of the node-wide event queue. Overflow drops new events, which are periodic or
+/// informational.
 const EVENTS_MAX: usize = 4 * 1024;
-/// Datagrams of the TURN port waiting for the thread. When the queue is full the newest is dropped.
+/// Capacity of the queue of datagrams from the TURN port. Overflow drops new datagrams.
 const TURN_DATAGRAMS_MAX: usize = 4 * 1024;
-/// Orders handled before the socket is looked at again.
+/// Maximum number of commands handled between socket polls.
 const ORDERS_PER_TURN: usize = 512;
-/// Time after which the socket is looked at again, however many orders wait: an answer to a large
-/// session description takes a millisecond. A higher value delays media while many clients join.
+/// Time budget for commands between socket polls. Answering a large SDP offer takes a millisecond.
+/// A higher value delays media while many clients join.
 const ORDERS_TIME: Duration = Duration::from_millis(2);
-/// Time after which the UDP socket has its turn. One read of a connection can hold thousands of frames.
+/// Time budget for TCP and TURN connections between UDP polls. One read can yield thousands of
+/// frames.
 const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
-/// From this many queued datagrams on it pays to wait for the rest of a video frame, so that its
-/// packets to one receiver leave as one message. Fewer leave at once.
+/// Queued datagrams from which the shard waits for the rest of a video frame, to batch its packets
+/// per receiver. Fewer are sent at once.
 const GATHER_MIN: usize = 48;
-/// How long to wait for it. Chromium sends a frame's packets within 0.3 ms.
+/// Time to wait for the rest of a video frame. Chromium sends a frame's packets within 0.3 ms.
 const GATHER: Duration = Duration::from_micros(500);
-/// No datagram waits longer than this between engine and socket.
+/// Maximum queuing delay between the engine and the socket.
 const WINDOW: Duration = Duration::from_millis(2);
 
-/// What a shard thread can be asked.
+/// A command for a shard thread.
 pub enum Order {
-    /// For the engine.
+    /// Passes a command to the media engine.
     Engine(Command),
-    /// Where a session's events go, from its first peer on.
+    /// Registers the inbox that receives a session's peer events.
     Attach(SessionKey, ParticipantSid, Inbox),
-    /// A client's connection is this shard's from now on.
+    /// Transfers a client's TCP or TURN connection to this shard.
     Connection(Box<Connection>),
-    /// Whether a peer here has this ICE user name fragment.
+    /// Queries whether a peer of this shard has this ICE ufrag.
     HasUfrag(String, oneshot::Sender<bool>),
-    /// The session ended: its peers close.
+    /// Unregisters a session and closes its peers.
     Detach(SessionKey),
     /// Closes a session's connections and proxies their paths for the new home. Replies with their snapshots.
     StartProxy(
@@ -88,15 +91,15 @@ pub enum Order {
         NodeId,
         oneshot::Sender<Vec<(Target, ConnectionSnapshot)>>,
     ),
-    /// The shard has another address of its own.
+    /// Adds a socket for another local address.
     Open(Box<Socket>),
-    /// That address is another node's from now on.
+    /// Closes the socket of a floating IP that moves to another node.
     Close(Local),
     /// Updates the media metrics and responds with a view of the engine.
     Inspect(oneshot::Sender<ShardView>),
-    /// End the thread.
+    /// Stops the thread.
     Stop,
-    /// Make the engine panic.
+    /// Makes the engine panic.
     #[cfg(test)]
     Panic,
 }
@@ -104,23 +107,23 @@ pub enum Order {
 /// Events that concern no single session.
 #[derive(Debug)]
 pub enum ShardEvent {
-    /// Loudness of local audio tracks.
+    /// Audio levels of locally published tracks.
     AudioLevels(Vec<(TrackSid, f32)>),
     /// A relay began to carry packets.
     RelayStarted {
-        /// Track.
+        /// The relayed track.
         track: TrackSid,
-        /// Sender.
+        /// The sending node.
         from: NodeId,
     },
-    /// The engine was replaced: everything that the reconciler told it is forgotten.
+    /// The engine was replaced, so the reconciler must configure it again.
     Restarted {
-        /// Shard.
+        /// Index of the shard.
         shard: usize,
     },
 }
 
-/// What a shard looks like from outside.
+/// A snapshot of a shard's statistics and client paths.
 #[derive(Clone, Debug, Default)]
 pub struct ShardView {
     /// The engine's states and counters.
@@ -129,39 +132,39 @@ pub struct ShardView {
     pub paths: Vec<(ParticipantSid, Path)>,
 }
 
-/// Sends orders to one shard; cheap to clone.
+/// Sends commands to one shard. Cheap to clone.
 #[derive(Clone)]
 pub struct ShardHandle {
     orders: mpsc::Sender<Order>,
     datagrams: mpsc::Sender<(ConnectionId, Vec<u8>)>,
     waker: Waker,
-    /// Position in the node's list.
+    /// Index of the shard on this node.
     pub index: usize,
     /// The socket's address.
     pub address: SocketAddr,
 }
 
 impl ShardHandle {
-    /// Sends an order, waiting for room in the queue. Orders to a stopped shard are lost, like
-    /// everything else when a node stops.
+    /// Queues a command, waiting for capacity. Commands to a stopped shard are dropped.
     pub async fn send(&self, order: Order) {
         let _ = self.orders.send(order).await;
         self.waker.wake();
     }
 
-    /// Sends a command, waiting for room.
+    /// Queues an engine command, waiting for capacity.
     pub async fn command(&self, command: Command) {
         self.send(Order::Engine(command)).await;
     }
 
-    /// Sends an order if there is room; returns whether.
+    /// Queues a command without waiting. Returns false if the queue is full or closed.
     pub fn offer(&self, order: Order) -> bool {
         let taken = self.orders.try_send(order).is_ok();
         self.waker.wake();
         taken
     }
 
-    /// Passes on a datagram that the TURN port has received for a connection. Returns whether there was room.
+    /// Queues a datagram that the TURN port received for a connection. Returns false if the queue
+    /// is full.
     pub fn offer_datagram(&self, connection: ConnectionId, datagram: &[u8]) -> bool {
         let taken = self
             .datagrams
@@ -171,14 +174,14 @@ impl ShardHandle {
         taken
     }
 
-    /// Whether a peer of this shard has an ICE user name fragment.
+    /// Returns whether a peer of this shard has this ICE ufrag.
     pub async fn has_ufrag(&self, ufrag: &str) -> bool {
         let (answer, has) = oneshot::channel();
         self.send(Order::HasUfrag(ufrag.to_owned(), answer)).await;
         has.await == Ok(true)
     }
 
-    /// The engine's counters; `None` if the shard does not answer.
+    /// Returns the shard's statistics and paths, or `None` if it does not respond within a second.
     pub async fn inspect(&self) -> Option<ShardView> {
         let (answer, view) = oneshot::channel();
         self.send(Order::Inspect(answer)).await;
@@ -206,7 +209,7 @@ impl Shards {
     /// Starts one thread per socket.
     ///
     /// # Errors
-    /// The system's, when a thread cannot be started.
+    /// Returns the OS error if a thread cannot be started.
     pub fn start(
         sockets: Vec<(Socket, Waker)>,
         engine: &EngineConfig,
@@ -269,26 +272,26 @@ impl Shards {
         Ok((shards, events_out))
     }
 
-    /// The shard that a room lives on: the same number on every node.
+    /// Returns the shard that hosts a room. The index is the same on every node.
     #[must_use]
     pub fn of_room(&self, room: &str) -> &ShardHandle {
         let hash = flotilla_model::id::fnv1a(room.as_bytes());
         &self.handles[(hash % self.handles.len() as u64) as usize]
     }
 
-    /// What they ask before they send.
+    /// Returns the lease that shards check before sending.
     #[must_use]
     pub fn lease(&self) -> &Lease {
         &self.lease
     }
 
-    /// All of them, in order.
+    /// Returns the handles of all shards, by index.
     #[must_use]
     pub fn handles(&self) -> &[ShardHandle] {
         &self.handles
     }
 
-    /// Ends all threads and waits for them.
+    /// Stops and joins all shard threads.
     pub async fn stop(self) {
         for handle in &self.handles {
             handle.send(Order::Stop).await;
@@ -307,7 +310,7 @@ struct Shard {
     index: usize,
     socket: Socket,
     reports: Option<Reports>,
-    /// Those of the host's further addresses, and of addresses that move.
+    /// Sockets for the host's additional addresses and for floating IPs.
     beside: Vec<Socket>,
     connections: Connections,
     orders: mpsc::Receiver<Order>,
@@ -316,13 +319,13 @@ struct Shard {
     config: EngineConfig,
     metrics: Arc<Metrics>,
     exported: Exported,
-    /// When the oldest datagram now in the queue was put there.
+    /// When the oldest unsent datagram was queued.
     queued_since: Option<Instant>,
     lease: Lease,
     lapsed: Option<Lapsed>,
-    /// When the present turn began.
+    /// Start of the current event loop iteration.
     turned: Instant,
-    /// Where the datagram came from that the engine has in hand.
+    /// Source of the datagram being processed, for attributing a panic.
     handling: Option<Path>,
 }
 
@@ -330,8 +333,8 @@ impl Shard {
     fn run(mut self) {
         let span = tracing::info_span!("shard", shard = self.index);
         let _entered = span.enter();
-        // At a random place, so that not even a key that is derived twice repeats a nonce; a quarter of the
-        // range leaves room for more packets than can ever be sent.
+        // Start at a random counter, so that even a key derived twice repeats no nonce. Using the
+        // lowest quarter of the range rules out overflow.
         let (first_counter, started) = (rand::random::<u64>() >> 2, Instant::now());
         loop {
             rand::rng().fill_bytes(&mut self.config.seed);
@@ -359,7 +362,8 @@ impl Shard {
         }
     }
 
-    /// Everybody who relied on the old engine hears that it is gone, and whose datagram was its end.
+    /// Notifies the sessions and the node that the engine was replaced. `cause` is the session
+    /// whose packet caused the failure.
     fn restarted(&mut self, cause: Option<SessionKey>) {
         self.connections.close_all();
         for (session, (_, inbox)) in self.sessions.drain() {
@@ -368,12 +372,12 @@ impl Shard {
         }
         let shard = self.index;
         let events = self.events.clone();
-        // This one must arrive, unlike other events; the thread may wait for it.
+        // Unlike other events, `Restarted` must not be dropped, so block if the queue is full.
         if events
             .blocking_send(ShardEvent::Restarted { shard })
             .is_err()
         {
-            info!("nobody listens to the shard any more");
+            info!("shard event channel closed");
         }
     }
 

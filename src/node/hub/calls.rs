@@ -1,4 +1,4 @@
-//! The `PerformRpc` calls of this node that wait for a participant's answer.
+//! Pending `PerformRpc` calls of this node, each awaiting a participant's response.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,12 +9,14 @@ use tokio::sync::oneshot;
 
 type Waiting = HashMap<Identity, oneshot::Sender<Bytes>>;
 
-/// By their callers' identities, which only the called participant learns. API calls and sessions share it.
+/// Pending calls by caller identity, which only the called participant learns. Shared by API
+/// handlers and sessions.
 #[derive(Default)]
 pub struct Calls(Mutex<Waiting>);
 
 impl Calls {
-    /// The packet that answers a call. Dropping the receiver gives the call up.
+    /// Registers a call and returns a receiver for its response packet. Dropping the receiver
+    /// cancels the call.
     pub fn expect(&self, caller: Identity) -> oneshot::Receiver<Bytes> {
         let ((answer, answered), mut all) = (oneshot::channel(), self.lock());
         all.retain(|_, waiting| !waiting.is_closed());

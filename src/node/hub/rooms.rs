@@ -1,6 +1,7 @@
-//! The rooms of one node as values: who has a session here, what was passed on, and what follows from a
-//! change of the log or a message. Pure: time is an argument, what is meant for other nodes comes out as
-//! [`Outgoing`]; [`super::Hub`] puts it behind its lock and hands it to the mesh.
+//! The hub's sans-IO core: local sessions and replay caches for each room.
+//!
+//! It handles committed changes and data messages, and emits [`Outgoing`] messages for other nodes.
+//! [`super::Hub`] owns it behind a lock and passes those messages to the mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,27 +37,27 @@ use recipients::{deliver, deliver_levels, nodes_for, nodes_of_audience};
 use replay::{Origin, age, boot_of};
 use replay_requests::Questions;
 
-/// Something for another node.
+/// A mesh message to send to another node.
 #[derive(Debug)]
 pub struct Outgoing {
-    /// For whom.
+    /// Destination node.
     pub to: NodeId,
-    /// For which start of it.
+    /// Boot id of the destination process.
     pub boot: BootId,
-    /// What.
+    /// Message content.
     pub body: Body,
-    /// It must arrive, in order.
+    /// Whether the message needs reliable, ordered delivery.
     pub reliable: bool,
-    /// To be held until it has.
+    /// Receipt to hold until the destination acknowledges the message.
     pub receipt: Option<Receipt>,
-    /// To be held while the link to the node is busy.
+    /// Share of the sender's backlog, held while the link is congested.
     pub share: Option<Share>,
 }
 
 impl Outgoing {
-    /// For a node as the state has it.
+    /// Addresses a message to the boot of `to` that `state` records.
     fn new(state: &State, to: NodeId, mut body: Body, reliable: bool) -> Self {
-        // Another region does not import every revision.
+        // Other regions do not import every revision, so use that of the last local change.
         if state.regions.nodes.contains_key(&to)
             && let Body::Data(proto::Data { revision, .. })
             | Body::Wanted(proto::Wanted { revision, .. }) = &mut body
@@ -74,26 +75,26 @@ impl Outgoing {
     }
 }
 
-/// The rooms of one node.
+/// Routing state of all rooms on one node.
 pub struct Rooms {
     node: NodeId,
-    /// As of the log entry of the last change passed on.
+    /// Replicated state after the log entry of the last dispatched change.
     state: Arc<State>,
-    /// Of the last change passed on. Changes that share an entry share the state after all of them, which may be
-    /// ahead of this.
+    /// Revision of the last dispatched change. `state` may be newer, because one log entry can hold
+    /// several changes.
     revision: Revision,
-    /// The log's time then; 0: not known.
+    /// Log timestamp of the last dispatched change, or 0 if unknown.
     log_time: UnixMillis,
     rooms: BTreeMap<RoomName, LocalRoom>,
-    /// Rooms of tracks that participants here publish.
+    /// The room of each locally published track.
     tracks: BTreeMap<TrackSid, RoomName>,
-    /// Data of nodes that are ahead of this one, by node, until their state is this one's.
+    /// Messages from each node, deferred until this node reaches the sender's revision.
     ahead: BTreeMap<NodeId, Ahead>,
-    /// Number of the last question to other nodes.
+    /// Id of the last replay request sent.
     last_question: u64,
     outgoing: Vec<Outgoing>,
     malformed: u64,
-    /// Not yet taken by [`Rooms::take_missed`].
+    /// Drop counts since the last call of [`Rooms::take_missed`].
     missed: Missed,
     /// Senders on other nodes that this node has paused.
     paused_remote: BTreeSet<(RoomName, ParticipantSid)>,
@@ -101,37 +102,39 @@ pub struct Rooms {
     paused_local: BTreeSet<(RoomName, ParticipantSid)>,
 }
 
-/// Data messages that sessions missed, because too many others waited for them.
+/// Counts of data messages dropped because a session's inbox was too full.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Missed {
-    /// Reliable ones.
+    /// Number of dropped reliable messages.
     pub reliable: u64,
-    /// Lossy ones.
+    /// Number of dropped lossy messages.
     pub lossy: u64,
 }
 
 struct LocalRoom {
     sessions: BTreeMap<ParticipantSid, LocalSession>,
-    /// Recent messages of participants here, for joins that this node learns of late.
+    /// Recent messages from local participants, replayed when this node applies a join late.
     cache: Cache,
-    /// Recent messages by where they came from, for those whose home fails.
+    /// Recent messages by originating node, replayed to participants that change home.
     moves: BTreeMap<Origin, Cache>,
-    /// What was sent again to people who are at home here, by who sent it, who may be gone when somebody else
-    /// needs it.
+    /// Messages replayed to local participants, by replaying node. Cached in case that node fails
+    /// before they are needed again.
     again: BTreeMap<Origin, Cache>,
-    /// Who has moved recently, and when.
+    /// Participants that recently changed home, with the time of the move.
     moved: BTreeMap<Identity, (ParticipantSid, Instant)>,
-    /// When a new client has taken over a sid, for recent ones. Older messages were for the former client.
+    /// Time of each recent rejoin, in which a new client inherits a sid. Older messages were for
+    /// the previous client.
     rejoined: BTreeMap<ParticipantSid, Instant>,
-    /// Highest number of each sender's reliable messages that was passed on.
+    /// Highest sequence number dispatched here, for each sender of reliable messages.
     passed: BTreeMap<ParticipantSid, u32>,
-    /// The same of messages that this node only keeps.
+    /// Highest sequence number that this node cached as a standby, for each sender.
     kept: BTreeMap<ParticipantSid, u32>,
-    /// Senders on other nodes, with the backlog of their readers here.
+    /// Senders on other nodes, each with its backlog at local receivers.
     remote_senders: BTreeMap<ParticipantSid, RemoteSender>,
-    /// Messages of the API that this node has sent.
+    /// Nonces of the API messages that this node has sent.
     nonces: Nonces,
-    /// Messages of the API that have been delivered here: a caller that asks again may reach another node.
+    /// Nonces of the API messages delivered here. They deduplicate a call that is retried on
+    /// another node.
     delivered: Nonces,
 }
 
@@ -154,13 +157,13 @@ impl Default for LocalRoom {
 }
 
 impl LocalRoom {
-    /// Whether a message has not been delivered here yet.
+    /// Records the nonce of an API message. Returns false if that message was already delivered.
     fn is_news(&mut self, message: &DataOut) -> bool {
         let is_of_api = message.from_identity.as_str().is_empty();
         !is_of_api || self.delivered.insert(nonce(&message.payload))
     }
 
-    /// A message came through here.
+    /// Records a dispatched message's sequence number and caches the message for replay.
     fn note(&mut self, from: Origin, sent: Sent) {
         let message = &sent.message;
         if !message.is_numbered() {
@@ -180,13 +183,13 @@ impl LocalRoom {
     }
 }
 
-/// The message's number, if it is its sender's highest.
+/// Updates the highest sequence number recorded for the message's sender.
 fn raise(numbers: &mut BTreeMap<ParticipantSid, u32>, message: &DataOut) {
     let highest = numbers.entry(message.from.clone()).or_default();
     *highest = message.sequence.max(*highest);
 }
 
-/// A message may have to be sent again.
+/// Adds a message to the replay cache of its originating node.
 fn keep(caches: &mut BTreeMap<Origin, Cache>, from: Origin, sent: Sent) {
     let cache = caches.entry(from);
     cache.or_insert_with(Cache::for_moves).push(sent);
@@ -195,21 +198,21 @@ fn keep(caches: &mut BTreeMap<Origin, Cache>, from: Origin, sent: Sent) {
 struct LocalSession {
     identity: Identity,
     inbox: Inbox,
-    /// Its join has been passed on: it gets data from now on.
+    /// Whether the join has been dispatched. The session receives data only afterwards.
     joined: bool,
-    /// The state that first had it here. What another node sent to this one in view of an older state is
-    /// not for it: that node sends it once more, in order, when it comes to this state.
+    /// Revision at which this node became the participant's home. Senders replay, in order, any
+    /// messages that they routed at an older revision.
     since: Revision,
-    /// When it took over another node's session; its client may already come back for it.
+    /// Time of the takeover from another node, if any. The client may resume from then on.
     adopted: Option<Instant>,
-    /// Nodes that have paused its client.
+    /// Nodes that apply backpressure to this session's client.
     paused_by: PausedBy,
-    /// Nodes that still have to repeat messages for it.
+    /// Replay requests for this session that other nodes have not completed.
     questions: Questions,
 }
 
 impl LocalSession {
-    /// What it lacks is on its way from where its former home got it.
+    /// Returns whether the takeover is recent enough that missed messages are still replayed.
     fn has_just_come(&self, now: Instant) -> bool {
         self.adopted
             .is_some_and(|adopted| now.saturating_duration_since(adopted) < Cache::MOVE_AGE_MAX)
@@ -217,7 +220,7 @@ impl LocalSession {
 }
 
 impl Rooms {
-    /// None yet.
+    /// Creates empty routing state for `node`.
     #[must_use]
     pub fn new(node: NodeId) -> Self {
         Self {
@@ -237,29 +240,29 @@ impl Rooms {
         }
     }
 
-    /// What other nodes are to get, in order, since this was asked last.
+    /// Drains the messages queued for other nodes, in order.
     pub fn take_outgoing(&mut self) -> Vec<Outgoing> {
         std::mem::take(&mut self.outgoing)
     }
 
-    /// Messages of other nodes that could not be read, since this was asked last.
+    /// Returns and resets the count of malformed messages from other nodes.
     pub fn take_malformed(&mut self) -> u64 {
         std::mem::take(&mut self.malformed)
     }
 
-    /// Counts since the last call.
+    /// Returns and resets the counts of dropped data messages.
     pub fn take_missed(&mut self) -> Missed {
         std::mem::take(&mut self.missed)
     }
 
-    /// How many rooms something is kept for.
+    /// Returns the number of rooms with local state.
     #[must_use]
     pub fn count(&self) -> usize {
         self.rooms.len()
     }
 
-    /// Another node serves a participant since `epoch`: its session here ends, and `gone` hears of it.
-    /// Whether there is one.
+    /// Notifies the local session that another node serves its participant from `epoch`. The
+    /// session signals `gone` when it ends. Returns false if there is no such session.
     pub fn let_go(
         &mut self,
         name: &RoomName,
@@ -275,7 +278,7 @@ impl Rooms {
         true
     }
 
-    /// A session begins, before its join: it hears every event of the room from now on.
+    /// Registers a session before its join commits, so that it receives all later room events.
     pub fn register(
         &mut self,
         room: &RoomName,
@@ -286,8 +289,8 @@ impl Rooms {
         self.insert(room, sid, identity, inbox, None);
     }
 
-    /// The same for a session that takes over a participant of another node. Refused (`false`) if
-    /// one of this sid is here already.
+    /// Registers a session that takes over a participant from another node. Returns false if the
+    /// sid is already registered.
     #[must_use]
     pub fn register_adopting(
         &mut self,
@@ -304,7 +307,7 @@ impl Rooms {
         true
     }
 
-    /// Whether somebody has come from another node within this time.
+    /// Returns whether any local session was taken over from another node less than `within` ago.
     #[must_use]
     pub fn has_newcomers(&self, now: Instant, within: Duration) -> bool {
         let sessions = self.rooms.values().flat_map(|room| room.sessions.values());
@@ -312,7 +315,7 @@ impl Rooms {
         adopted.any(|at| now.saturating_duration_since(at) < within)
     }
 
-    /// Whether a session of this sid is here.
+    /// Returns whether this node has a session with this sid.
     #[must_use]
     pub fn has_session(&self, room: &RoomName, sid: &ParticipantSid) -> bool {
         let room = self.rooms.get(room);
@@ -341,7 +344,7 @@ impl Rooms {
         );
     }
 
-    /// A session ended.
+    /// Removes a session that has ended.
     pub fn unregister(&mut self, room: &RoomName, sid: &ParticipantSid) {
         if let Some(local) = self.rooms.get_mut(room) {
             local.sessions.remove(sid);
@@ -351,7 +354,7 @@ impl Rooms {
         }
     }
 
-    /// The session to resume: the one with this sid, or without a sid the identity's present one.
+    /// Finds the session to resume by `sid`, or the identity's current session if `sid` is `None`.
     #[must_use]
     pub fn find(
         &self,
@@ -371,13 +374,13 @@ impl Rooms {
         (session.identity == *identity && can_resume).then(|| session.inbox.clone())
     }
 
-    /// How many sessions are here.
+    /// Returns the number of local sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.rooms.values().map(|room| room.sessions.len()).sum()
     }
 
-    /// Whether a session is here whose participant has another home, or has been in the room and is no longer.
+    /// Returns whether a local session's participant has another home in `state`, or has left.
     #[must_use]
     pub fn has_strays(&self, state: &State) -> bool {
         self.rooms.iter().any(|(name, local)| {
@@ -391,7 +394,7 @@ impl Rooms {
         })
     }
 
-    /// Every session here gets this message.
+    /// Delivers a message to every local session.
     pub fn broadcast(&self, message: impl Fn() -> Message) {
         for room in self.rooms.values() {
             for session in room.sessions.values() {
@@ -400,7 +403,8 @@ impl Rooms {
         }
     }
 
-    /// Passes a change on. Called in log order. `wall` is this node's time of day at `now`.
+    /// Dispatches a committed change to the local sessions. Must be called in log order. `wall` is
+    /// the wall-clock time at `now`.
     pub fn pass_on(&mut self, now: Instant, wall: UnixMillis, change: &Arc<Change>) {
         self.state = change.state.clone();
         self.revision = change.revision;
@@ -444,7 +448,7 @@ impl Rooms {
             self.begin_again(name, before);
         }
         match event {
-            // A copy has the sids of its original's tracks, and no client.
+            // A forwarded participant shares its track sids with the original and has no client.
             RoomEvent::ParticipantJoined(one)
             | RoomEvent::ParticipantLeft {
                 participant: one, ..
@@ -456,7 +460,7 @@ impl Rooms {
             }
             RoomEvent::ParticipantMoved { participant, .. } => {
                 let is_here = participant.home == self.node;
-                // Of two stays here, with another home in between, joiners would get what has a hole.
+                // If the sender later moved back here, its cached messages would have a gap.
                 if let Some(local) = self.rooms.get_mut(name) {
                     local.cache.forget(&participant.sid);
                 }
@@ -506,8 +510,8 @@ impl Rooms {
         }
     }
 
-    /// Somebody is at home here again, after nobody was: what was passed on in between did not come here, so
-    /// that what is known of it says nothing.
+    /// Resets the dispatched sequence numbers if the room had no local participant in `before`.
+    /// This node received no messages then, so the numbers are stale.
     fn begin_again(&mut self, name: &RoomName, before: &State) {
         let room = before.rooms.get(name);
         let was_here = room.is_some_and(|room| room.homes.contains_key(&self.node));
@@ -516,7 +520,8 @@ impl Rooms {
         }
     }
 
-    /// The feed begins, or had a gap: sessions find out by themselves what they missed.
+    /// Resets to `state` at the start of the change feed or after a gap. Each session receives the
+    /// snapshot to resynchronize.
     pub fn restart(&mut self, now: Instant, wall: UnixMillis, state: Arc<State>) {
         self.tracks.clear();
         for (name, room) in state.rooms.iter() {
@@ -554,13 +559,13 @@ impl Rooms {
         self.catch_up(now);
     }
 
-    /// Takes something when this node has the state in view of which it was sent.
+    /// Defers a message until this node has applied the revision at which it was sent.
     fn wait(&mut self, now: Instant, from: NodeId, waiting: Waiting) {
         self.ahead.entry(from).or_default().push(now, waiting);
         self.catch_up(now);
     }
 
-    /// Takes what has waited for this state.
+    /// Handles the deferred messages whose revision this node has reached.
     fn catch_up(&mut self, now: Instant) {
         let nodes: Vec<NodeId> = self.ahead.keys().copied().collect();
         for from in nodes {
@@ -588,7 +593,7 @@ impl Rooms {
         self.state.regions.own.is_some() && !self.state.nodes.contains_key(&node)
     }
 
-    /// Revision of a remote node's region whose events the sessions here have got.
+    /// Returns the last revision of a remote node's region that was dispatched to local sessions.
     fn imported_of(&self, node: NodeId) -> Revision {
         let node = self
             .state
@@ -605,8 +610,8 @@ impl Rooms {
         let record = self.state.node(from);
         let is_lost = record.is_some_and(|record| record.state.is_lost());
         let name = RoomName(data.room.clone());
-        // Whoever is at home here and has not come yet may have to go on elsewhere: what is meant for them is kept.
-        // And so is what the sender's node wants to be kept.
+        // Cache messages even before a local participant has a session, since it may move again. A
+        // message addressed to its own sender is a standby copy, which is also cached.
         let is_kept = data.only == data.from && !data.from.is_empty();
         let room = self.state.rooms.get(&name);
         if room.is_some_and(|room| is_kept || room.homes.contains_key(&self.node)) {
@@ -670,7 +675,7 @@ impl Rooms {
         }
     }
 
-    /// Sends a message of a participant here, or of the API, to everybody it is for.
+    /// Sends a data message from a local participant or the API to all its recipients.
     pub fn distribute(
         &mut self,
         now: Instant,
@@ -713,7 +718,7 @@ impl Rooms {
             });
         }
         if let Some(keeper) = keeper {
-            // Nobody there is the sender.
+            // Addressing the copy to its own sender makes the standby cache it without delivery.
             let data = to_proto(now, name, &sent, Some(&message.from), revision);
             self.outgoing.push(Outgoing {
                 receipt,
@@ -723,7 +728,7 @@ impl Rooms {
         }
     }
 
-    /// Forgets what has been kept for long enough. To be called every few seconds.
+    /// Evicts expired entries from the replay caches. Call every few seconds.
     pub fn forget_old(&mut self, now: Instant) {
         self.catch_up(now);
         for local in self.rooms.values_mut() {
@@ -731,8 +736,8 @@ impl Rooms {
         }
     }
 
-    /// Who keeps a message that goes to nobody on another node, for the people of this one if it dies: the node
-    /// that would take over its sender.
+    /// Returns the sender's standby, which caches messages that have only local recipients. It
+    /// replays them if this node fails.
     fn keeper(&self, name: &RoomName, message: &DataOut) -> Option<NodeId> {
         if !message.is_numbered() {
             return None;
@@ -744,7 +749,7 @@ impl Rooms {
         keeper.filter(|node| has_others && *node != self.node)
     }
 
-    /// Remembers a nonce of the API's `SendData`; whether it is new.
+    /// Records the nonce of a `SendData` API call. Returns false for a duplicate.
     #[must_use]
     pub fn is_new_nonce(&mut self, name: &RoomName, nonce: Option<[u8; 16]>) -> bool {
         self.rooms
@@ -754,7 +759,7 @@ impl Rooms {
             .insert(nonce)
     }
 
-    /// Passes on what a shard heard of tracks published here.
+    /// Distributes the audio levels of locally published tracks.
     pub fn speak(&mut self, levels: &[(TrackSid, f32)]) {
         let mut by_room: BTreeMap<&RoomName, Vec<(TrackSid, f32)>> = BTreeMap::new();
         for (track, level) in levels {
@@ -793,7 +798,7 @@ impl Rooms {
         }
     }
 
-    /// Takes what another node sent.
+    /// Handles a mesh message from another node.
     pub fn receive(&mut self, now: Instant, inbound: Inbound) {
         let from = inbound.from;
         match inbound.body {
@@ -834,7 +839,7 @@ impl Rooms {
         };
         let passed = local.and_then(|local| local.passed.get(sid).copied());
         let kept = local.and_then(|local| local.kept.get(sid).copied());
-        // A room that has begun here with sessions of other nodes says nothing of what was passed on before.
+        // Sessions that were just taken over do not show which messages were delivered earlier.
         let in_room = if passed.is_some() {
             others().next().is_some()
         } else {

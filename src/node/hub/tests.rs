@@ -1,4 +1,4 @@
-//! Sessions of one room on this node, and a log that says who is in it.
+//! Tests of the hub with one room and an in-memory replicated state.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ mod joins;
 mod replay_requests;
 mod standby;
 
-/// The time of every entry.
+/// Timestamp of every log entry.
 const WALL: UnixMillis = UnixMillis(1000);
 
 struct World {
@@ -34,7 +34,7 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let metrics = Metrics::new(NodeId(1)).expect("no clash");
+        let metrics = Metrics::new(NodeId(1)).expect("metric names are unique");
         let own = Own {
             node: NodeId(1),
             boot: BootId(1),
@@ -54,7 +54,7 @@ impl World {
         world
     }
 
-    /// A process of a node writes its record.
+    /// Registers a boot of a node in the log.
     fn start(&mut self, id: u64, boot: u64) -> Arc<Change> {
         self.apply(Command::PutNode(Node {
             boot: BootId(boot),
@@ -72,7 +72,7 @@ impl World {
         };
         let before = Arc::new(self.state.clone());
         let applied = self.state.apply(&entry);
-        applied.result.expect("is carried out");
+        applied.result.expect("the command is accepted");
         let change = Arc::new(Change {
             revision: self.state.revision,
             log_index: self.state.revision.0,
@@ -85,7 +85,7 @@ impl World {
         change
     }
 
-    /// What another node knows.
+    /// Returns the routing state that `node` would have at the current revision.
     fn rooms_at(&self, node: NodeId) -> Rooms {
         let mut rooms = Rooms::new(node);
         rooms.restart(Instant::now(), WALL, Arc::new(self.state.clone()));
@@ -159,7 +159,7 @@ fn sent_now(message: &Arc<DataOut>) -> Sent {
     }
 }
 
-/// Numbers of the data messages that wait for a session.
+/// Drains a session's inbox and returns the sequence numbers of its data messages.
 async fn data(outlet: &mut Outlet) -> Vec<u32> {
     let mut numbers = Vec::new();
     let wait = std::time::Duration::from_millis(20);
@@ -171,9 +171,9 @@ async fn data(outlet: &mut Outlet) -> Vec<u32> {
     numbers
 }
 
-/// By its clock, the hub learns of each join long after the log took it.
+/// Log timestamps are far in the past, so the hub treats every join as applied late.
 #[tokio::test]
-async fn messages_reach_whom_they_are_for_and_joiners_once() {
+async fn messages_reach_recipients_and_joiners_exactly_once() {
     let mut world = World::new();
     let mut anna = world.join("anna");
     let mut ben = world.join("ben");
@@ -192,7 +192,7 @@ async fn messages_reach_whom_they_are_for_and_joiners_once() {
 }
 
 #[tokio::test]
-async fn joiners_are_not_sent_what_somebody_said_who_has_left() {
+async fn join_replay_skips_senders_that_have_left() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let mut ben = world.join("ben");
@@ -206,22 +206,22 @@ async fn joiners_are_not_sent_what_somebody_said_who_has_left() {
         revoke_before: None,
         epoch: None,
     });
-    // Its session ends a moment later.
+    // Anna's session can still send briefly after her removal.
     world.send("anna", 2, &[]);
     let mut cleo = world.join("cleo");
-    assert_eq!(data(&mut cleo).await, [1], "of ben");
-    assert_eq!(data(&mut ben).await, [1, 2], "who was there");
+    assert_eq!(data(&mut cleo).await, [1], "only ben's message");
+    assert_eq!(data(&mut ben).await, [1, 2], "ben was already present");
 }
 
 #[tokio::test]
-async fn a_room_of_people_who_have_just_come_says_nothing_of_what_was_passed_on() {
+async fn claim_reply_ignores_sessions_that_were_just_taken_over() {
     let world = World::new();
     let sender = ParticipantSid("PA_x".into());
     let says = |world: &World| {
         let held = world.hub.claim_reply(&"r".into(), &sender);
         held.in_room.then_some(held.last_sequence)
     };
-    assert_eq!(says(&world), None, "nobody is here");
+    assert_eq!(says(&world), None, "no local sessions");
     let (inbox, _outlet) = Inbox::new();
     let taken = ParticipantSid("PA_y".into());
     assert!(
@@ -229,17 +229,17 @@ async fn a_room_of_people_who_have_just_come_says_nothing_of_what_was_passed_on(
             .hub
             .register_adopting(&"r".into(), &taken, &"y".into(), &inbox)
     );
-    assert_eq!(says(&world), None, "who came gets it from elsewhere");
+    assert_eq!(says(&world), None, "a moved session relies on replay");
     world.send("x", 3, &[]);
     assert_eq!(says(&world), Some(3));
     let mut world = World::new();
     let _anna = world.join("anna");
-    assert_eq!(says(&world), Some(0), "and has missed what there was");
+    assert_eq!(says(&world), Some(0), "anna has received nothing");
 }
 
 /// Two changes share an entry of the log; a message is sent between them.
 #[tokio::test]
-async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
+async fn data_carries_the_last_dispatched_revision_within_a_log_entry() {
     let mut rooms = Rooms::new(NodeId(1));
     let mut world = World::new();
     let _anna = world.join("anna");
@@ -287,7 +287,7 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
     };
     rooms.pass_on(now, WALL, &change(revision, first.events));
     say(&mut rooms, now, message("anna", 5, &[]));
-    // Nobody takes it for something that comes after what is sent again at bert's move.
+    // The older revision shows the receiver that this message precedes the replay for bert's move.
     assert_eq!(
         sent(&mut rooms),
         [(NodeId(3), 5, revision.0, String::new())]
@@ -301,9 +301,9 @@ async fn data_is_of_the_last_change_passed_on_and_not_of_those_of_its_entry() {
     );
 }
 
-/// Everybody left this node for another one, and some come back.
+/// All participants move to another node, then one moves back.
 #[tokio::test]
-async fn what_was_passed_on_before_everybody_left_says_nothing_any_more() {
+async fn last_sequence_resets_after_all_participants_moved_away() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
@@ -332,17 +332,17 @@ async fn what_was_passed_on_before_everybody_left_says_nothing_any_more() {
     assert_eq!(
         says(&world),
         None,
-        "what anna sent meanwhile did not come here"
+        "this node missed anna's later messages"
     );
-    // While somebody stays, all comes here.
+    // While one participant stays here, this node receives every message.
     world.send("anna", 9, &[]);
     let _carl = world.join("carl");
     assert_eq!(says(&world), Some(9));
 }
 
-/// Another node knows before this one that somebody is here now, and sends a message.
+/// Node 3 applies ben's move before this node does, and sends him a message.
 #[tokio::test]
-async fn data_of_a_node_that_is_ahead_waits_for_its_state() {
+async fn data_is_deferred_until_the_senders_revision_is_applied() {
     let mut world = World::new();
     let _ben = world.join("ben");
     let _x = world.join("x");
@@ -387,17 +387,17 @@ async fn data_of_a_node_that_is_ahead_waits_for_its_state() {
         moves: vec![world.to("ben", 1)],
     });
     let after = data(&mut outlet).await;
-    assert_eq!(after, [1, 2], "what is kept here, then what waited");
+    assert_eq!(after, [1, 2], "cached, then deferred");
     receive(&world, 4, now + 1);
     assert_eq!(data(&mut outlet).await, [4]);
-    // That node has not come to the move yet: it sends this again when it has, after what went before.
+    // Node 3 sent this before applying the move, so it will replay the message in order.
     receive(&world, 6, now);
     assert_eq!(data(&mut outlet).await, [0; 0]);
 }
 
-/// The home of a sender starts anew and has forgotten what went through it; this node has not.
+/// The sender's home restarts and loses its caches, but this node still has the message.
 #[tokio::test]
-async fn what_a_process_has_forgotten_comes_from_others() {
+async fn messages_of_a_restarted_node_are_replayed_from_the_local_cache() {
     for (before, after) in [(false, false), (true, false), (false, true)] {
         let mut world = World::new();
         let _anna = world.join("anna");
@@ -441,10 +441,10 @@ async fn what_a_process_has_forgotten_comes_from_others() {
             moves: vec![world.to("ben", 1)],
         });
         if after {
-            // The log says so only now.
+            // The log records the restart only after the move.
             world.start(3, 33);
         }
-        // Again does no harm: sessions know numbers.
+        // Duplicates are harmless: sessions deduplicate by sequence number.
         let got = BTreeSet::from_iter(data(&mut outlet).await);
         let what = format!("restarts before: {before}, after: {after}");
         assert_eq!(got, BTreeSet::from([1]), "{what}");
@@ -452,7 +452,7 @@ async fn what_a_process_has_forgotten_comes_from_others() {
 }
 
 #[tokio::test]
-async fn a_session_hears_data_only_after_its_join() {
+async fn session_receives_no_data_before_its_join() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let (inbox, mut outlet) = Inbox::new();
@@ -469,7 +469,7 @@ async fn a_session_hears_data_only_after_its_join() {
 }
 
 #[tokio::test]
-async fn sessions_are_found_by_sid_or_identity_of_their_own() {
+async fn find_requires_a_matching_identity_and_sid() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let find = |identity: &str, sid: Option<&str>| {
@@ -481,12 +481,12 @@ async fn sessions_are_found_by_sid_or_identity_of_their_own() {
     };
     assert!(find("anna", Some("PA_anna")));
     assert!(find("anna", None));
-    assert!(!find("ben", Some("PA_anna")), "somebody else's session");
+    assert!(!find("ben", Some("PA_anna")), "another identity's session");
     assert!(!find("anna", Some("PA_old")));
 }
 
 #[tokio::test]
-async fn rooms_are_forgotten_with_their_last_session() {
+async fn deleted_room_is_dropped_with_its_last_session() {
     let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(Command::Leave {
@@ -508,7 +508,7 @@ async fn rooms_are_forgotten_with_their_last_session() {
 }
 
 #[tokio::test]
-async fn nonces_count_once_per_room() {
+async fn send_data_nonces_are_deduplicated_per_room() {
     let world = World::new();
     let nonce = Some([1; 16]);
     assert!(world.hub.is_new_nonce(&"r".into(), nonce));
@@ -518,7 +518,7 @@ async fn nonces_count_once_per_room() {
 }
 
 #[tokio::test]
-async fn who_has_come_back_is_a_stray_in_an_older_state_only() {
+async fn session_is_stale_only_while_its_participant_has_another_home() {
     let mut world = World::new();
     let _outlet = world.join("alice");
     let away = world.to("alice", 2);
@@ -532,7 +532,7 @@ async fn who_has_come_back_is_a_stray_in_an_older_state_only() {
 }
 
 #[tokio::test]
-async fn who_has_left_is_a_stray_until_the_session_ends_and_who_joins_is_none() {
+async fn session_is_stale_after_leave_but_not_before_join() {
     let mut world = World::new();
     let _outlet = world.join("alice");
     let present = world.state.clone();
@@ -554,16 +554,16 @@ async fn who_has_left_is_a_stray_until_the_session_ends_and_who_joins_is_none() 
         .register(&"r".into(), &"PA_bob".into(), &"bob".into(), &inbox);
     assert!(
         !world.hub.has_strays(&world.state),
-        "the join is on its way"
+        "the join is not committed yet"
     );
 }
 
-/// Somebody at home there says something.
+/// Sends a message from a participant whose home owns `rooms`.
 fn say(rooms: &mut Rooms, now: Instant, message: Arc<DataOut>) {
     rooms.distribute(now, &"r".into(), message, Pending::default());
 }
 
-/// Data of outgoing bodies: to whom, number, and for whom alone.
+/// Drains outgoing data as (destination node, sequence number, sole recipient).
 fn data_sent(rooms: &mut Rooms) -> Vec<(NodeId, u32, String)> {
     let outgoing = rooms.take_outgoing().into_iter();
     let data = outgoing.filter_map(|out| match out.body {
@@ -573,13 +573,14 @@ fn data_sent(rooms: &mut Rooms) -> Vec<(NodeId, u32, String)> {
     data.collect()
 }
 
-/// A body from the first start of a node.
+/// Wraps a body as a message from the first boot of node `from`.
 fn inbound(from: u64, body: Body) -> Inbound {
     let (from, boot) = (NodeId(from), BootId(from));
     Inbound { from, boot, body }
 }
 
-/// Hands what a node sends to those others that are here, if it is wanted. To whom it went, or would have.
+/// Delivers a node's outgoing messages that match the filter to `others`. Returns all their
+/// destinations, including nodes absent from `others`.
 fn hand_over(
     from: u64,
     sender: &mut Rooms,
@@ -599,12 +600,12 @@ fn hand_over(
     nodes
 }
 
-/// Hands over what a node asks for.
+/// Delivers a node's replay requests and returns their destinations.
 fn ask(from: u64, asks: &mut Rooms, asked: &mut [(u64, &mut Rooms)]) -> Vec<NodeId> {
     hand_over(from, asks, asked, |body| matches!(body, Body::Wanted(_)))
 }
 
-/// Anna, ben and cleo at node 1, but for those who have moved, and what three nodes have of them.
+/// Joins anna, ben and cleo on node 1, applies `moved`, and returns each node's routing state.
 fn three_nodes(moved: &[(&str, u64)]) -> (World, [Rooms; 3]) {
     let mut world = World::new();
     for name in ["anna", "ben", "cleo"] {
@@ -617,7 +618,7 @@ fn three_nodes(moved: &[(&str, u64)]) -> (World, [Rooms; 3]) {
     (world, rooms)
 }
 
-/// Ben has a new home, of which these nodes hear.
+/// Moves ben to `home` and dispatches the change on the nodes in `seen_by`.
 fn ben_moves(world: &mut World, now: Instant, home: u64, seen_by: [&mut Rooms; 2]) {
     let moves = vec![world.to("ben", home)];
     let moved = world.apply(Command::Rehome { moves });
@@ -626,9 +627,9 @@ fn ben_moves(world: &mut World, now: Instant, home: u64, seen_by: [&mut Rooms; 2
     }
 }
 
-/// Ben is taken over by node 2, where cleo is; anna, at node 1, has said something to all, and to him.
+/// Ben moves to cleo's node 2. Anna, on node 1, has sent broadcasts and one message to him alone.
 #[tokio::test]
-async fn a_new_home_asks_for_what_it_lacks() {
+async fn new_home_requests_replay_of_missing_messages_only() {
     let now = Instant::now();
     for (is_ahead, goes_on) in [(false, false), (true, false), (false, true)] {
         let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 3), ("cleo", 2)]);
@@ -636,7 +637,7 @@ async fn a_new_home_asks_for_what_it_lacks() {
             let to: &[&str] = if number == 3 { &["ben"] } else { &[] };
             say(&mut one, now, message("anna", number, to));
         }
-        // The last message is still on its way.
+        // The last message is still in flight.
         hand_over(
             1,
             &mut one,
@@ -649,7 +650,7 @@ async fn a_new_home_asks_for_what_it_lacks() {
         three.pass_on(now, WALL, &moved);
         if !is_ahead {
             one.pass_on(now, WALL, &moved);
-            assert_eq!(data_sent(&mut one), [], "nobody has asked yet");
+            assert_eq!(data_sent(&mut one), [], "no replay request yet");
         }
         if goes_on {
             let moves = vec![world.to("ben", 3)];
@@ -661,7 +662,7 @@ async fn a_new_home_asks_for_what_it_lacks() {
             assert_eq!(
                 data_sent(&mut one),
                 [],
-                "it does not know that ben is there"
+                "node 1 has not applied the move"
             );
             one.pass_on(now, WALL, &moved);
         }
@@ -672,20 +673,20 @@ async fn a_new_home_asks_for_what_it_lacks() {
             vec![to_ben(3), to_ben(5)]
         };
         assert_eq!(data_sent(&mut one), expected, "{is_ahead} {goes_on}");
-        // The former home gives what it has, too: it cannot know whether anna's still answers.
+        // The previous home replays too, since it cannot know whether anna's home is alive.
         assert_eq!(data_sent(&mut three), [to_ben(3)]);
     }
 }
 
-/// The sender's home is lost with what it had not answered: whoever has its messages is asked.
+/// The sender's home is lost before it responds to the replay request.
 #[tokio::test]
-async fn when_a_home_is_lost_the_others_are_asked_for_what_came_from_it() {
+async fn replay_is_requested_again_when_the_senders_home_is_lost() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("cleo", 2)]);
     say(&mut one, now, message("anna", 1, &[]));
     hand_over(1, &mut one, &mut [(2, &mut two)], |_| true);
     ben_moves(&mut world, now, 3, [&mut two, &mut three]);
-    // What ben had was with node 1, as was anna, so node 2 has to give it.
+    // Anna's home is also ben's previous home, so node 2 must replay her message.
     let asked = ask(3, &mut three, &mut [(2, &mut two)]);
     assert_eq!(asked, [NodeId(1), NodeId(2)]);
     assert_eq!(data_sent(&mut two), [(NodeId(3), 1, "PA_ben".to_owned())]);
@@ -709,9 +710,10 @@ async fn when_a_home_is_lost_the_others_are_asked_for_what_came_from_it() {
     assert!(data_sent(&mut two).contains(&to_ben));
 }
 
-/// Anna's home is silent, which the log does not say yet, when ben leaves a home that had not sent him her last message.
+/// Ben moves before receiving anna's last message. Her home is unreachable, but not yet declared
+/// lost.
 #[tokio::test]
-async fn a_former_home_that_is_asked_gives_what_came_from_others() {
+async fn previous_home_replays_messages_from_other_nodes() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 2), ("cleo", 3)]);
     say(&mut one, now, message("anna", 1, &[]));

@@ -1,7 +1,8 @@
-//! One signal connection: a WebSocket, pumped by its own task between the client and its session.
+//! A signal connection: one task that relays between a client's WebSocket and its session.
 //!
-//! What a client does not read waits here, up to a number of responses and of bytes. Then the connection closes,
-//! and the session waits for the client to resume. This task answers the pings of a quiet client itself.
+//! The send queue is bounded in responses and bytes. On overflow the connection closes, and the
+//! session waits for a resume. The task responds to an idle client's pings without waking the
+//! session.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -22,29 +23,30 @@ use super::{Inbox, Message};
 use crate::clock::wall_clock_ms;
 use crate::telemetry::Metrics;
 
-/// Responses waiting for a socket. A client that does not read this many is cut off and may resume.
+/// Maximum number of queued responses. On overflow the client is disconnected and may resume.
 const OUTGOING_MAX: usize = 1024;
 /// How often the server pings a silent client. SDKs send their own pings more often.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after a request in which pings go through the session, so that a pong does not overtake its answer.
+/// Time after a request during which the session handles pings, so that no pong overtakes the
+/// response.
 const QUIET: Duration = Duration::from_secs(1);
-/// Longest time that one write may take while the client goes on reading. One that stops is cut off earlier, by
-/// [`flotilla_net::tcp::stream::Stream`].
+/// Timeout for one write to a slow client. [`flotilla_net::tcp::stream::Stream`] disconnects a
+/// client sooner if it stops reading entirely.
 const WRITE_MAX: Duration = Duration::from_secs(60);
-/// A write that took longer shows that the client reads.
+/// A write that blocks this long and then completes proves that the client is alive.
 const SLOW_WRITE: Duration = Duration::from_secs(1);
-/// Bytes that may wait for a client whatever waits for the others.
+/// Bytes that each client may have queued even when the shared memory budget is exhausted.
 const FAIR_SHARE: usize = 64 * 1024;
-/// How long a client may keep one write waiting while the memory for all of them is used up.
+/// Timeout for one write while the shared memory budget is exhausted.
 const HURRY: Duration = Duration::from_secs(3);
-/// Longest time for the last responses before the socket closes.
+/// Timeout for flushing the last responses before the socket closes.
 const FLUSH_MAX: Duration = Duration::from_millis(250);
-/// Longest wait for the client's answer to our close frame.
+/// Timeout for the client's response to our close frame.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 const NORMAL: u16 = 1000;
 const TOO_LARGE: u16 = 1009;
 
-/// What goes to a socket.
+/// An item in a socket's send queue.
 #[derive(Debug)]
 enum Outgoing {
     Response(Box<SignalResponse>, Waiting),
@@ -60,21 +62,21 @@ pub struct Connection {
     unread: Arc<Unread>,
 }
 
-/// What waits for one client.
+/// Accounting for one client's queued responses.
 #[derive(Debug)]
 struct Unread {
     bytes: AtomicUsize,
     bytes_max: usize,
-    /// For all clients together.
+    /// Memory budget shared by all clients.
     memory: Budget,
     begun: Instant,
-    /// Milliseconds from `begun` until the present write began; 0: there is none.
+    /// Start of the current write in milliseconds since `begun`, or 0 if there is none.
     writing: AtomicU64,
-    /// The client is to be cut off.
+    /// Signals the connection task to disconnect the client.
     cut: Notify,
 }
 
-/// A response's part of [`Unread`], until its turn to be written.
+/// The bytes reserved in [`Unread`] for one queued response. Released on drop.
 #[derive(Debug)]
 struct Waiting {
     unread: Arc<Unread>,
@@ -100,10 +102,10 @@ impl Unread {
         })
     }
 
-    /// Makes room for a response; `None` if the client has left too much unread.
+    /// Reserves queue space for a response. Returns `None` if the client exceeds its limit.
     fn wait(self: &Arc<Self>, bytes: usize) -> Option<Waiting> {
         let before = self.bytes.load(Ordering::Relaxed);
-        // A single large response is no sign of a client that does not read.
+        // An empty queue accepts a response of any size.
         if before > 0 && before.saturating_add(bytes) > self.bytes_max {
             return None;
         }
@@ -126,20 +128,22 @@ impl Unread {
         }
     }
 
-    /// Never 0.
+    /// Returns the milliseconds since `begun` plus one, because 0 means that no write is in
+    /// progress.
     fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1
     }
 }
 
 impl Connection {
-    /// Tells it from the session's other connections.
+    /// Returns the id that distinguishes this connection from the session's other connections.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Sends; `false` if the socket is gone or its client does not read, which also cuts it off.
+    /// Queues a response. Disconnects and returns false if the queue is full or the socket is
+    /// closed.
     #[must_use]
     pub fn send(&self, response: Box<SignalResponse>) -> bool {
         let waiting = self.unread.wait(response.encoded_len());
@@ -153,29 +157,30 @@ impl Connection {
         sent
     }
 
-    /// Closes with code 1000 after what was sent.
+    /// Closes with code 1000 after the queued responses.
     pub fn close(&self) {
-        // A full queue closes when the last sender is dropped.
+        // If the queue is full, the socket closes when the last sender is dropped.
         let _ = self.outgoing.try_send(Outgoing::Close);
     }
 }
 
-/// Limits of a socket, and where its counters are.
+/// Limits and metrics for a signal socket.
 #[derive(Clone)]
 pub struct SocketConfig {
-    /// Bytes of a message.
+    /// Maximum message size in bytes.
     pub message_bytes_max: usize,
-    /// Silence after which a client is taken to be gone.
+    /// Idle timeout after which the client is disconnected.
     pub silence_max: Duration,
-    /// Bytes of responses that may wait for this client.
+    /// Maximum bytes of queued responses for this client.
     pub unread_bytes_max: usize,
-    /// Bytes of responses that may wait for all clients.
+    /// Memory budget for the queued responses of all clients.
     pub unread_memory: Budget,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
-/// Numbers connections, so that a late farewell of an old one is not taken for the new one's.
+/// Allocates connection ids, so that a late close of an old connection cannot affect its
+/// replacement.
 #[derive(Debug)]
 pub struct ConnectionIds(AtomicU64);
 
@@ -186,7 +191,7 @@ impl Default for ConnectionIds {
 }
 
 impl ConnectionIds {
-    /// Starts to pump a socket for a session.
+    /// Spawns the task that relays between `socket` and a session.
     pub fn open(&self, socket: WebSocket, inbox: Inbox, config: SocketConfig) -> Connection {
         let id = self.0.fetch_add(1, Ordering::Relaxed);
         let (outgoing, responses) = mpsc::channel(OUTGOING_MAX);
@@ -237,7 +242,8 @@ struct Pump {
     inbox: Inbox,
     config: SocketConfig,
     unread: Arc<Unread>,
-    /// From when on pings need not wake the session. `None` before its first response, and while the socket closes.
+    /// Time from which this task responds to pings itself. `None` before the session's first
+    /// response and while closing.
     quiet_from: Option<Instant>,
 }
 
@@ -275,7 +281,7 @@ impl Pump {
                     }
                     None => {
                         self.close().await;
-                        return "the session let go";
+                        return "dropped by the session";
                     }
                 },
                 () = tokio::time::sleep_until(heard.max(pinged) + PING_INTERVAL) => {
@@ -298,14 +304,16 @@ impl Pump {
         }
     }
 
-    /// Takes what the client had sent before it stopped reading. One that leaves and closes its
-    /// socket with our messages unread resets the connection: the write fails while its farewell
-    /// still waits to be read, and without it the participant would stay until the time for resuming ends.
+    /// Reads the client's remaining requests after a failed write.
+    ///
+    /// A client that closes its socket with unread data resets the connection, possibly just after
+    /// a `Leave`. Missing that request would keep the participant in the room until the resume
+    /// timeout.
     async fn last_words(&mut self) -> &'static str {
         self.hear_out(FLUSH_MAX).await
     }
 
-    /// Closes with code 1000. Until the client has read that, it may say that it leaves.
+    /// Closes with code 1000, then keeps reading briefly because a `Leave` may be in flight.
     async fn close(&mut self) {
         let closing = self.socket.send(close_frame(NORMAL, ""));
         let sent = tokio::time::timeout(FLUSH_MAX, closing).await;
@@ -329,14 +337,14 @@ impl Pump {
             .unwrap_or("the client does not read")
     }
 
-    /// Takes a frame; returns why the connection ends, if it does.
+    /// Handles a frame. Returns the reason if the connection must end.
     async fn take(&mut self, frame: Frame) -> Option<&'static str> {
         let request = match frame {
             Frame::Binary(bytes) => self.codec.decode_binary(&bytes),
             Frame::Text(text) => self.codec.decode_text(text.as_bytes()),
             Frame::Close(_) => return Some("closed by the client"),
             Frame::Ping(_) => {
-                // Before the next one is read: answers must not pile up for a client that reads none.
+                // Flush now, so that pongs cannot accumulate for a client that does not read.
                 let answered = tokio::time::timeout(WRITE_MAX, self.socket.flush()).await;
                 return (!matches!(answered, Ok(Ok(())))).then_some("the client does not read");
             }
@@ -369,8 +377,8 @@ impl Pump {
         }
     }
 
-    /// The answer to a ping that need not wake the session. A session that falls behind gets its pings,
-    /// so its client misses the pongs and resumes.
+    /// Returns the pong for a ping that need not wake the session. A lagging session handles pings
+    /// itself, so that its client times out and resumes.
     fn pong_for(&self, request: &SignalRequest) -> Option<SignalResponse> {
         if self.quiet_from? > Instant::now() || !self.inbox.keeps_up() {
             return None;
@@ -424,8 +432,8 @@ fn close_frame(code: u16, reason: &str) -> Frame {
     }))
 }
 
-/// Sends a close frame and gives the client a moment to answer it, so that everything sent before
-/// has been read when the connection goes.
+/// Sends a close frame and briefly awaits the client's response, so that it reads all earlier
+/// frames.
 pub async fn close(socket: &mut WebSocket, code: u16, reason: &str) {
     let sent = tokio::time::timeout(FLUSH_MAX, socket.send(close_frame(code, reason))).await;
     if matches!(sent, Ok(Ok(()))) {

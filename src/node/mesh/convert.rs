@@ -1,4 +1,4 @@
-//! Ailments and findings as the mesh's messages carry them.
+//! Converts health faults and indirect ping results to and from protobuf.
 
 use flotilla_control::liveness::table::{Ailment, Finding};
 

@@ -1,8 +1,8 @@
-//! Letting nodes in: whether a node fits the cluster, and what it needs to take part.
+//! Enrollment: checks that a starting node is compatible with the cluster.
 //!
-//! A node enrolls before it starts to take part, with a new or with a kept data folder. It proves
-//! the cluster's secret (as every call does), shows its settings' hash and its clock, and gets the
-//! cluster's id and DTLS certificate, sealed with a key that follows from the secret.
+//! A node enrolls before joining, with a new or an existing data folder. It authenticates with the
+//! cluster secret and presents its configuration hash and wall clock. It receives the cluster id
+//! and the DTLS certificate, encrypted with a key derived from the secret.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use super::{Mesh, VERSION};
 use crate::clock::wall_clock_ms;
 use crate::secret;
 
-/// How long a node may be silent and still keep its number from another one.
+/// Silence after which a node's id may be enrolled from another address.
 const SILENT_MAX: Duration = Duration::from_secs(2);
-/// Longest wait for a seed's answer.
+/// Timeout for a seed's response.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// Why a node is not let in. The text reaches its operator.
+/// The reason for rejecting an enrollment. The text is shown to the operator.
 #[derive(Debug, Error)]
 pub enum Refusal {
     /// The two nodes have different mesh versions.
@@ -39,105 +39,105 @@ pub enum Refusal {
         /// The version of the node that accepted the connection.
         cluster: u32,
     },
-    /// Another cluster's name.
+    /// The cluster names differ.
     #[error(
         "the cluster here is called `{here}`, not `{asked}`: check cluster.name and the address"
     )]
     OtherName {
-        /// Ours.
+        /// This cluster's name.
         here: String,
-        /// Theirs.
+        /// The name in the request.
         asked: String,
     },
-    /// A data folder of another cluster.
+    /// The caller's data folder belongs to another cluster.
     #[error(
         "your data folder belongs to another cluster (id {asked}, here {here}): use another cluster.data_dir, or empty it if its data may go"
     )]
     OtherCluster {
-        /// Ours.
+        /// This cluster's id.
         here: String,
-        /// Theirs.
+        /// The cluster id in the request.
         asked: String,
     },
-    /// The number is taken.
+    /// A live node already has the requested id.
     #[error(
         "node id {node} is in use by the node at {address}: give this node another cluster.node_id, or stop that one"
     )]
     Duplicate {
-        /// Number.
+        /// The requested node id.
         node: NodeId,
-        /// Who has it.
+        /// Cluster address of the node that has the id.
         address: String,
     },
-    /// The number belongs to another region.
+    /// The node id is registered in another region.
     #[error(
         "node id {node} is in use in region {region}: give this node another cluster.node_id, or correct cluster.region"
     )]
     OtherRegion {
-        /// Number.
+        /// The requested node id.
         node: NodeId,
-        /// Its region.
+        /// The region in which the id is registered.
         region: Region,
     },
-    /// Clocks differ.
+    /// The clock skew exceeds the limit.
     #[error(
         "your clock is {seconds:.1} s {direction} this node's: set it right (NTP) and start again"
     )]
     Clock {
-        /// By how much.
+        /// Absolute skew in seconds.
         seconds: f64,
         /// `ahead of` or `behind`.
         direction: &'static str,
     },
-    /// An old program.
+    /// The caller's build cannot read the cluster's log version.
     #[error(
         "this cluster's log has version {needed}, your program reads up to {reads}: start the version that the \
          other nodes run (`flotilla admin nodes` shows it)"
     )]
     TooOld {
-        /// What every node here reads.
+        /// The cluster's log version.
         needed: u8,
-        /// What the caller reads.
+        /// The highest log version that the caller reads.
         reads: u8,
     },
-    /// Settings differ.
+    /// The cluster-wide settings differ.
     #[error(
         "settings that must be equal on all nodes differ from this cluster's: compare the keys marked **cluster** in docs/config.md with the other nodes' files"
     )]
     Settings,
 }
 
-/// Checks nodes that want in.
+/// Validates enrollment requests from other nodes.
 pub struct Doorkeeper {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// This start.
+    /// This process's boot id.
     pub boot: BootId,
-    /// Where it is reached.
+    /// This node's cluster address.
     pub address: String,
-    /// Its region.
+    /// This node's region.
     pub region: Region,
     /// Name of the cluster.
     pub cluster: String,
-    /// Its id.
+    /// Id of the cluster.
     pub cluster_id: String,
-    /// Hash of the equal settings.
+    /// Hash of the settings that must be equal on all nodes.
     pub config_hash: [u8; 32],
-    /// Greatest difference of clocks.
+    /// Maximum accepted clock skew.
     pub clock_skew_max: Duration,
-    /// The certificate as it is handed over.
+    /// The cluster's DTLS certificate, encrypted for enrolling nodes.
     pub sealed_certificate: Vec<u8>,
-    /// What the cluster knows.
+    /// Returns the current replicated state.
     pub state: Box<dyn Fn() -> std::sync::Arc<State> + Send + Sync>,
-    /// Who is alive.
+    /// The mesh, for checking whether a node is alive.
     pub mesh: Mesh,
 }
 
 impl Doorkeeper {
-    /// Checks a request and answers it.
+    /// Validates an enrollment request and builds the response.
     ///
     /// # Errors
-    /// The first reason found not to let the node in.
+    /// Returns the first check that fails.
     pub fn enroll(&self, request: EnrollRequest) -> Result<EnrollReply, Refusal> {
         check_mesh_version(request.mesh_version, VERSION.into())?;
         let now = wall_clock_ms();
@@ -154,7 +154,7 @@ impl Doorkeeper {
             });
         }
         check_clock(request.wall_clock_ms, now, self.clock_skew_max)?;
-        // A member may differ for a while: settings are changed by restarting one node at a time.
+        // Only new nodes must match, so that a rolling restart can change the settings.
         if request.cluster_id.is_empty() && request.config_hash[..] != self.config_hash {
             return Err(Refusal::Settings);
         }
@@ -197,7 +197,7 @@ impl Doorkeeper {
                 address: self.address.clone(),
             });
         }
-        // A number belongs to the address that has it while somebody answers there.
+        // A node id stays bound to its address while the node there responds.
         if let Some(known) = state.node(node)
             && known.cluster_address != request.address
             && known.boot != BootId(request.boot)
@@ -212,7 +212,7 @@ impl Doorkeeper {
     }
 }
 
-/// Whoever cannot read what may be in the log is told so, and not left to stop in the middle of it.
+/// Rejects a build that cannot read the log, so that it does not fail during replication.
 fn check_formats(version: &str, state: &State) -> Result<(), Refusal> {
     let (reads, needed) = (
         Formats::from_label(version).map_or(0, |formats| formats.log),
@@ -259,31 +259,31 @@ pub enum EnrollError {
         "no node of the cluster answered ({tried}): check that one runs, cluster.seeds, and firewalls"
     )]
     Unreachable {
-        /// Who was asked and what came of it.
+        /// Each seed that was tried, with its error.
         tried: String,
     },
-    /// A seed said no.
+    /// A seed rejected the enrollment.
     #[error("{seed}: {reason}")]
     Refused {
-        /// Who.
+        /// Address of the seed.
         seed: String,
-        /// Why.
+        /// The seed's error message.
         reason: String,
     },
-    /// The answer cannot be opened.
+    /// The certificate in the response cannot be decrypted.
     #[error("{seed} sent a certificate that this node's cluster.secret does not open")]
     Sealed {
-        /// Who.
+        /// Address of the seed.
         seed: String,
     },
 }
 
-/// What enrolling gave.
+/// The result of a successful enrollment.
 #[derive(Debug)]
 pub struct Enrolled {
     /// The cluster's id.
     pub cluster_id: String,
-    /// The cluster's DTLS certificate, as it is kept in the data folder.
+    /// The cluster's DTLS certificate, in the format stored in the data folder.
     pub certificate: Vec<u8>,
     /// Addresses of the nodes of the caller's region.
     pub members: Vec<String>,
@@ -293,10 +293,10 @@ pub struct Enrolled {
     pub region: String,
 }
 
-/// Asks the seeds in turn to be let in.
+/// Enrolls with the first seed that responds.
 ///
 /// # Errors
-/// The refusal of the first seed that answers, or that none does.
+/// Fails if that seed rejects the request, or if no seed responds.
 pub async fn enroll(
     channels: &Channels,
     secret: &str,
@@ -369,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_that_cannot_read_the_log_are_named() {
+    fn build_that_cannot_read_the_log_version_is_rejected() {
         let mut state = State::default();
         let mut put = |id, version: &str| {
             let node = Node {
@@ -387,13 +387,13 @@ mod tests {
             "{text}"
         );
         assert!(check_formats("9.0.0+log9.mesh1", &newer).is_ok());
-        // As long as one node reads no more, nothing newer is in the log.
+        // The log stays at the lowest version that any member reads.
         let mixed = put(2, "0.1.0+log2.mesh1");
         assert!(check_formats("0.1.0+log2.mesh1", &mixed).is_ok());
     }
 
     #[test]
-    fn clocks_far_off_are_named_with_direction() {
+    fn clock_skew_error_states_amount_and_direction() {
         let skew = Duration::from_secs(5);
         assert!(check_clock(10_000, 14_000, skew).is_ok());
         let text = |theirs, ours| {

@@ -1,7 +1,7 @@
-//! The sending end of one link: numbers reliable frames, keeps them until acknowledged, opens the
-//! stream again after a break and resends.
+//! The sending end of a mesh link.
 //!
-//! Fed by the hub through a bounded queue; ends when the node is removed.
+//! It numbers reliable frames, buffers them until acknowledged, and retransmits after a reconnect.
+//! The hub feeds it through a bounded queue. The task ends when the node is removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -23,28 +23,28 @@ use super::{Body, Health, Own, Signs, lock};
 use crate::receipt::Leg;
 use crate::telemetry::Metrics;
 
-/// Frames kept until acknowledged. When it is reached, nothing more is taken from the queue.
+/// Maximum number of unacknowledged frames. At this limit the task stops reading its queue.
 const KEPT_MAX: usize = 8192;
-/// Their bytes.
+/// Maximum bytes of unacknowledged frames.
 const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Messages handed to the stream ahead of its flow control.
+/// Capacity of the channel that feeds the gRPC stream.
 const STREAM_QUEUE: usize = 256;
-/// How often the other end is asked for a sign of life. Smaller values find dead nodes sooner.
+/// Heartbeat interval. Smaller values detect failed nodes sooner.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
-/// Least time between heartbeats while all nodes answer their pings, which say the same.
+/// Minimum heartbeat interval while all nodes respond to pings, which already prove liveness.
 const HEARTBEAT_CALM: Duration = Duration::from_millis(900);
-/// Without any answer for this long the stream is opened anew.
+/// Time without any response after which the stream is reopened.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Longest wait for the welcome.
+/// Timeout for the `Welcome` response to `Hello`.
 const WELCOME_MAX: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Where a link's task notes what it finds.
+/// Shared state to which a link task reports.
 pub(super) struct Notes {
     pub(super) health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
     pub(super) signs: Signs,
-    /// Age of answers to pings up to which heartbeats rest.
+    /// Heartbeats slow down while every node's last ping response is younger than this.
     pub(super) calm_within: Duration,
     pub(super) metrics: Arc<Metrics>,
 }
@@ -63,7 +63,7 @@ pub(super) struct LinkTask {
 
 struct KeptFrame {
     frame: Frame,
-    /// The start of the node that it is for, if it is for one.
+    /// Boot id of the destination, or `None` for any boot.
     boot: Option<BootId>,
     leg: Option<Leg>,
 }
@@ -81,7 +81,7 @@ impl KeptFrame {
 struct Kept {
     frames: VecDeque<KeptFrame>,
     bytes: usize,
-    /// How many of them went out on the present stream.
+    /// Number of buffered frames already sent on the current stream.
     sent: usize,
     last_sequence: u64,
 }
@@ -101,9 +101,9 @@ impl Kept {
         self.frames.push_back(KeptFrame { frame, boot, leg });
     }
 
-    /// The other end answers for the first time and knows of frames up to this number, which another link from here
-    /// sent: numbers go on from there. A node is left out and comes back when it is removed and added again,
-    /// or has another address.
+    /// Renumbers the buffered frames to follow `sequence`, which the peer reported in the first
+    /// handshake. It is nonzero if an earlier link existed, before the node was re-added or changed
+    /// its address.
     fn go_on_from(&mut self, sequence: u64) {
         for (number, kept) in (sequence + 1..).zip(&mut self.frames) {
             kept.frame.sequence = number;
@@ -137,8 +137,8 @@ impl Kept {
         }
     }
 
-    /// Another start of the node answers: what was for the one before is gone with that. What was for a later
-    /// one stays.
+    /// Discards the frames addressed to boot `gone` after the peer restarted. All other frames are
+    /// retransmitted.
     fn begin_again(&mut self, gone: BootId) {
         let is_gone = |kept: &KeptFrame| kept.boot == Some(gone);
         let (over, left): (VecDeque<_>, _) = self.frames.drain(..).partition(is_gone);
@@ -297,7 +297,7 @@ impl LinkTask {
                             self.notes.metrics.mesh_dropped.inc();
                         }
                     }
-                    None => return "no longer wanted",
+                    None => return "link removed",
                 },
                 _ = heartbeat.tick() => {
                     if heard.elapsed() > SILENCE_MAX {
@@ -312,7 +312,7 @@ impl LinkTask {
                     let beat = LinkRequest {
                         message: Some(link_request::Message::Heartbeat(Heartbeat { token })),
                     };
-                    // A full stream needs no further sign of life from us.
+                    // Skip the heartbeat if the stream's queue is full.
                     let _ = requests.try_send(beat);
                 }
             }
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn resends_what_was_not_acknowledged() {
+    fn unacknowledged_frames_are_retransmitted() {
         let mut kept = Kept::default();
         for room in ["a", "b", "c"] {
             kept.push(None, None, body(room));
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn another_start_gets_what_is_for_it() {
+    fn peer_restart_discards_only_frames_for_the_previous_boot() {
         let mut kept = Kept::default();
         let (first, second) = (BootId(7), BootId(8));
         let let_go = Arc::new(AtomicBool::new(false));
@@ -407,14 +407,14 @@ mod tests {
         }
         assert_eq!(left, [2, 3]);
         drop(receipt);
-        assert!(!let_go.load(Ordering::Relaxed), "two are under way");
+        assert!(!let_go.load(Ordering::Relaxed), "two are in flight");
         kept.acknowledge(3);
         assert_eq!((kept.frames.len(), kept.bytes), (0, 0));
         assert!(let_go.load(Ordering::Relaxed));
     }
 
     #[test]
-    fn a_link_that_ends_has_not_brought_what_it_kept() {
+    fn dropping_unacknowledged_frames_does_not_confirm_their_receipt() {
         let mut kept = Kept::default();
         let is_safe = Arc::new(AtomicBool::new(false));
         let told = is_safe.clone();
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn stops_taking_at_the_limit() {
+    fn send_buffer_is_full_at_the_frame_limit() {
         let mut kept = Kept::default();
         for _ in 0..KEPT_MAX {
             assert!(kept.has_room());

@@ -1,14 +1,14 @@
-//! Signs of life: one small stream to every other node, on a connection of its own, so that they wait
-//! behind nothing.
+//! Liveness pings: one stream to every other node, on a dedicated connection to avoid head-of-line
+//! blocking.
 //!
 //! ```text
-//! pulse task ══ ping, answered at once ══ service of the other node
-//!     └─ signs ─ control/detector (verdicts), control/fence (this node's own fence)
+//! ping task ══ ping, immediate response ══ the other node's service
+//!     └─ liveness table ─ control/detector (failure detection), control/fence (self-fencing)
 //! ```
 //!
-//! While both streams work, two nodes take turns with their pings, or rest ([`flotilla_control::liveness::table`]).
-//! A stream that breaks is followed by knocking at the other node's port: if nobody listens there any
-//! more, the process is gone. The signs are facts; what follows from them is decided in `control`.
+//! Two healthy nodes alternate their pings, and pause them while idle
+//! ([`flotilla_control::liveness::table`]). When a stream breaks, the task probes the node's port
+//! with TCP connects. Refused connections mean that the process has exited.
 
 use std::io;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -29,50 +29,52 @@ use super::proto::mesh_client::MeshClient;
 use super::proto::{self, InquireRequest, PulseReply, PulseRequest};
 use super::{Mesh, Own, lock};
 
-/// Pings per bound of silence: one or two may be lost or late before a node is suspected.
+/// Pings per failure timeout. One or two may be lost or late before a node is suspected.
 pub(super) const PINGS_PER_BOUND: u32 = 5;
-/// Pings handed to the stream ahead of its flow control. One that does not fit is left out.
+/// Capacity of the channel that feeds the ping stream. Excess pings are dropped.
 const STREAM_QUEUE: usize = 4;
-/// Pause between knocks at first. Falls: a dead process is known sooner, at more connections.
+/// Initial backoff between connect probes. A lower value detects a crash sooner but opens more
+/// connections.
 const KNOCK_FIRST: Duration = Duration::from_millis(10);
-/// Longest pause between knocks.
+/// Maximum backoff between connect probes.
 const KNOCK_LAST: Duration = Duration::from_millis(100);
-/// Longest wait for a knock to be answered.
+/// Timeout for one connect probe.
 const KNOCK_MAX: Duration = Duration::from_millis(250);
-/// The signs of all nodes. Cheap to clone.
+/// A shared handle to the liveness table. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Signs {
-    /// Written by pulse tasks, the service and failure detection; read by the control tasks.
+    /// Written by ping tasks, the mesh service and the failure detector. Read by the control tasks.
     book: Arc<Mutex<SignBook>>,
     changed: Arc<Notify>,
     answered: Arc<Notify>,
 }
 
 impl Signs {
-    /// The signs as they are now.
+    /// Returns a copy of the liveness table.
     #[must_use]
     pub fn book(&self) -> SignBook {
         lock(&self.book).clone()
     }
 
-    /// One node's.
+    /// Returns the liveness record of `node`.
     #[must_use]
     pub fn of(&self, node: NodeId) -> Option<Sign> {
         lock(&self.book).of(node).copied()
     }
 
-    /// A watcher that should look every `expected` looks now. What it is late is this process's own
-    /// delay and will be nobody's silence.
+    /// Records a tick that was due `expected` after the last one. Any lateness is a local stall and
+    /// does not count as silence of other nodes.
     pub fn look(&self, now: Instant, expected: Duration) {
         lock(&self.book).look(now, expected);
     }
 
-    /// Resolves when a process has been found gone or has come back.
+    /// Resolves when a node's process is detected as exited, or as running again.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Resolves when a node has renewed its contact since the last call. For one task only.
+    /// Resolves when contact with a node was renewed since the last call. Supports only one waiting
+    /// task.
     pub async fn answered(&self) {
         self.answered.notified().await;
     }
@@ -92,12 +94,12 @@ impl Signs {
         lock(&self.book).is_calm(Instant::now(), within)
     }
 
-    /// A link's heartbeat of a node arrived, maybe by way of another one.
+    /// Records a link heartbeat from `node`, which may have arrived over a detour.
     pub(super) fn reached(&self, node: NodeId, boot: BootId) {
         lock(&self.book).reached(node, boot, None, Instant::now());
     }
 
-    /// A node answered a link's heartbeat that was sent at `sent`, maybe by way of another one.
+    /// Records the response to a link heartbeat sent at `sent`, which may have used a detour.
     pub(super) fn echoed(&self, node: NodeId, boot: BootId, sent: Instant) {
         lock(&self.book).reached(node, boot, Some(sent), Instant::now());
     }
@@ -122,8 +124,8 @@ impl Signs {
         }
     }
 
-    /// What this node finds about another one: at once if it is clear, otherwise when it is, and
-    /// after `within` at the latest.
+    /// Returns this node's view of whether a boot of `node` is alive. Waits up to `within` for a
+    /// conclusive result.
     pub async fn find(
         &self,
         node: NodeId,
@@ -131,7 +133,7 @@ impl Signs {
         bound: Duration,
         within: Duration,
     ) -> Finding {
-        /// How often the signs are looked at meanwhile.
+        /// Interval for polling the liveness table.
         const LOOK: Duration = Duration::from_millis(10);
         let question = Question {
             node,
@@ -151,35 +153,35 @@ impl Signs {
     }
 }
 
-/// What this node says is wrong with itself; cheap to clone.
+/// The health fault that this node reports in its ping responses. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Ailing {
     ailment: Arc<AtomicI32>,
 }
 
 impl Ailing {
-    /// What is wrong now.
+    /// Returns the current health fault.
     #[must_use]
     pub fn get(&self) -> Ailment {
         proto::Ailment::try_from(self.ailment.load(Ordering::Relaxed))
             .map_or(Ailment::None, Ailment::from)
     }
 
-    /// Says what is wrong from now on.
+    /// Sets the health fault to report.
     pub fn set(&self, ailment: Ailment) {
         self.ailment
             .store(proto::Ailment::from(ailment).into(), Ordering::Relaxed);
     }
 }
 
-/// Asks a node what it finds about another one. `None` if it does not answer in time.
+/// Sends an indirect ping request to the node at `address`. Returns `None` on failure or timeout.
 pub(super) async fn inquire(
     channels: &Channels,
     address: &str,
     request: InquireRequest,
 ) -> Option<Finding> {
     let channel = channels.get(address, Lane::Pulse).ok()?;
-    // Half as long again for the way there and back.
+    // Allow 50% more than the callee's deadline for the round trip.
     let patience = Duration::from_millis(u64::from(request.within_ms) * 3 / 2 + 50);
     let mut client = MeshClient::new(channel);
     let call = client.inquire(request);
@@ -187,7 +189,7 @@ pub(super) async fn inquire(
     Some(reply.into_inner().finding().into())
 }
 
-/// A time on one stream, in microseconds since the stream `started`.
+/// Returns a timestamp token: the microseconds since the stream `started`.
 fn token(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_micros()).unwrap_or_default()
 }
@@ -208,7 +210,7 @@ impl Responder {
         }
     }
 
-    /// Notes a sign of life. A ping gets a reply, a confirmation none.
+    /// Records a ping or a confirmation in the liveness table. Returns a reply only for a ping.
     pub(super) fn respond(&self, request: &PulseRequest) -> Option<PulseReply> {
         let (node, boot) = (NodeId(request.node), BootId(request.boot));
         let (signs, own) = (self.mesh.signs_of(node), &self.mesh.shared.own);
@@ -244,7 +246,7 @@ pub(super) struct PulseTask {
     pub(super) address: String,
     pub(super) channels: Channels,
     pub(super) signs: Signs,
-    /// Silence after which a node is unreachable.
+    /// Failure timeout: the node is unreachable after this much silence.
     pub(super) bound: Duration,
 }
 
@@ -261,7 +263,7 @@ impl PulseTask {
                             .note(self.node, |book, now| book.broke(self.node, now));
                         continue;
                     }
-                    Err(reason) => debug!(peer = %self.node, %reason, "no pulse stream"),
+                    Err(reason) => debug!(peer = %self.node, %reason, "cannot open ping stream"),
                 }
             }
             tokio::time::sleep(pause).await;
@@ -269,7 +271,7 @@ impl PulseTask {
         }
     }
 
-    /// Whether it may be that somebody listens at the node's port.
+    /// Probes the node's port with a TCP connect. Returns false only if the connection is refused.
     async fn knock(&self) -> bool {
         let connected = tokio::time::timeout(KNOCK_MAX, TcpStream::connect(&self.address)).await;
         let refused = matches!(
@@ -312,7 +314,8 @@ impl PulseTask {
         }
     }
 
-    /// Pings until the stream breaks. Silence does not end it: only a reset says something.
+    /// Pings until the stream breaks. A silent stream stays open, because only a reset indicates
+    /// that the process exited.
     async fn pump(
         &self,
         requests: mpsc::Sender<PulseRequest>,
@@ -331,7 +334,7 @@ impl PulseTask {
                 _ = due.tick() => self.ping_of_beat(interval, started),
             };
             if let Some(request) = request {
-                // A full stream has pings on their way already.
+                // A full queue means that pings are already pending.
                 let _ = requests.try_send(request);
             }
         }
@@ -352,7 +355,8 @@ impl PulseTask {
         })
     }
 
-    /// Notes a reply and returns its confirmation. The other node renews its lease by that, so the note comes first.
+    /// Records a reply and returns the confirmation, if requested. Recording must come first,
+    /// because the confirmation renews the other node's lease.
     fn take(&self, reply: &PulseReply, started: Instant) -> Option<PulseRequest> {
         let sent = started + Duration::from_micros(reply.token);
         let boot = BootId(reply.boot);

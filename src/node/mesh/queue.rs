@@ -1,5 +1,6 @@
-//! What waits for a link's task: bounded in bytes, each kind of message by a bound of its own, so that none keeps one
-//! out that matters more.
+//! The send queue of a mesh link, bounded in bytes.
+//!
+//! Lossy and replayed messages have lower limits, so they cannot crowd out new reliable messages.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,29 +13,29 @@ use tokio::sync::mpsc;
 use super::{Body, lock};
 use crate::receipt::Leg;
 
-/// Bytes that may wait. When there are more, the newest message is dropped and counted: the node behind the link has
-/// not taken anything for long.
+/// Maximum queued bytes. Above it, new messages are dropped and counted.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Before what is sent again to one participant: when many move at once, what is new still has room behind it.
+/// Queued bytes above which replayed messages are dropped. This leaves space for new messages when
+/// many participants move at once.
 const BYTES_AGAIN_MAX: usize = BYTES_MAX / 2;
-/// Before what may be lost.
+/// Queued bytes above which lossy messages are dropped.
 const BYTES_LOSSY_MAX: usize = 1024 * 1024;
-/// Waiting bytes from which the link is busy: the senders of new messages wait.
+/// Queued bytes above which the link is congested and applies backpressure to senders.
 const BYTES_BUSY: usize = 1024 * 1024;
-/// What a message takes beside its body.
+/// Memory overhead per message in bytes.
 const BYTES_EACH: usize = 256;
 
-/// Something that waits for a link.
+/// A message in a link's send queue.
 pub(super) struct Posted {
     pub(super) body: Body,
     pub(super) reliable: bool,
-    /// The start of the node that it is for; `None`: whichever is there.
+    /// Boot id of the destination, or `None` for any boot.
     pub(super) boot: Option<BootId>,
     pub(super) leg: Option<Leg>,
 }
 
 impl Posted {
-    /// How many bytes may wait before this for it to wait as well.
+    /// Returns the queue size in bytes above which this message is dropped.
     fn bound(&self) -> usize {
         match &self.body {
             _ if !self.reliable => BYTES_LOSSY_MAX,
@@ -57,31 +58,31 @@ impl Posted {
     }
 }
 
-/// The giving end.
+/// The sending half of a link's queue.
 pub(super) struct Queue {
     sender: mpsc::UnboundedSender<(usize, Posted)>,
     load: Arc<Load>,
 }
 
-/// Shared by both ends.
+/// Queue state shared by both halves.
 #[derive(Default)]
 struct Load {
     bytes: AtomicUsize,
-    /// The link is connected. Senders do not wait for one that is not.
+    /// Whether the link is connected. A disconnected link applies no backpressure.
     is_up: AtomicBool,
-    /// Of messages whose senders wait. Behind a lock because the giving end adds them and the
-    /// taking end drops them.
+    /// Backlog shares held for backpressure. The sending half adds them and the receiving half
+    /// drops them.
     shares: Mutex<Vec<Share>>,
 }
 
-/// The taking end.
+/// The receiving half of a link's queue.
 pub(super) struct Waiting {
     receiver: mpsc::UnboundedReceiver<(usize, Posted)>,
     load: Arc<Load>,
 }
 
 impl Queue {
-    /// Both ends of an empty queue.
+    /// Creates an empty queue and returns both halves.
     pub(super) fn new() -> (Self, Waiting) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let load = Arc::<Load>::default();
@@ -92,7 +93,7 @@ impl Queue {
         (Self { sender, load }, waiting)
     }
 
-    /// Lets something wait; false if too much does already, or nobody takes anything any more.
+    /// Queues a message. Returns false if the queue is full or closed.
     pub(super) fn push(&self, posted: Posted) -> bool {
         if self.load.bytes.load(Ordering::Relaxed) > posted.bound() {
             return false;
@@ -102,11 +103,11 @@ impl Queue {
         self.sender.send((len, posted)).is_ok()
     }
 
-    /// Keeps the share of the message that was pushed last, if the link is busy.
+    /// Holds the last queued message's backlog share while the link is congested.
     pub(super) fn keep_while_busy(&self, share: Share) {
         let mut shares = lock(&self.load.shares);
-        // Checked under the lock: the taking end changes both values first and then locks to drop
-        // the shares.
+        // Check under the lock, so that the receiving half cannot clear the shares between this
+        // check and the push.
         if self.load.is_busy() && self.load.is_up.load(Ordering::Relaxed) {
             shares.push(share);
         }
@@ -120,7 +121,7 @@ impl Load {
 }
 
 impl Waiting {
-    /// The next one; `None`: there will be none. Cancel safe.
+    /// Receives the next message. Returns `None` once the queue is closed and empty. Cancel safe.
     pub(super) async fn next(&mut self) -> Option<Posted> {
         let (len, posted) = self.receiver.recv().await?;
         let before = self.load.bytes.fetch_sub(len, Ordering::Relaxed);
@@ -130,7 +131,7 @@ impl Waiting {
         Some(posted)
     }
 
-    /// The link is up or down.
+    /// Records whether the link is connected. Disconnecting releases all backpressure.
     pub(super) fn set_up(&self, is_up: bool) {
         let mut shares = lock(&self.load.shares);
         self.load.is_up.store(is_up, Ordering::Relaxed);
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_sent_again_leaves_room_for_what_is_new() {
+    async fn replayed_messages_leave_capacity_for_new_ones() {
         let (queue, mut waiting) = Queue::new();
         let again = (0..1000).take_while(|_| queue.push(data("PA_a", true)));
         let again = again.count();
@@ -168,7 +169,7 @@ mod tests {
         assert!(!queue.push(data("", false)), "may be lost");
         let new = (0..1000).take_while(|_| queue.push(data("", true))).count();
         assert!((300..1000).contains(&new), "{new} messages");
-        // In order, and with what was taken the room comes back.
+        // Messages are dequeued in order, which frees their capacity.
         for _ in 0..again {
             let posted = waiting.next().await.expect("waits");
             assert!(matches!(posted.body, Body::Data(data) if data.only == "PA_a"));
@@ -183,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn senders_wait_for_a_busy_link_unless_it_is_down() {
+    async fn congested_link_applies_backpressure_only_while_connected() {
         let backlog = flotilla_media::backlog::Backlog::default();
         let (queue, mut waiting) = Queue::new();
         waiting.set_up(true);
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_waits_for_nobody() {
+    fn push_fails_after_the_receiver_is_dropped() {
         let (queue, waiting) = Queue::new();
         assert!(queue.push(data("", true)));
         drop(waiting);

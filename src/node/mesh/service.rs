@@ -1,5 +1,5 @@
-//! The receiving end of the mesh: welcomes links, hands frames on in order and once, and lets
-//! new nodes in.
+//! The mesh's gRPC server: accepts links, delivers their frames once and in order, and enrolls
+//! nodes.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -25,45 +25,46 @@ use super::proto::{
 use super::{Ailing, Body, Inbound, Own, lock, tunnel};
 use crate::telemetry::Metrics;
 
-/// Answers handed to a stream ahead of its flow control.
+/// Capacity of the channel that feeds a response stream.
 const REPLIES_MAX: usize = 64;
-/// Frames after which an acknowledgement goes out at the latest.
+/// Maximum number of frames between acknowledgements.
 const ACKNOWLEDGE_EVERY: u64 = 64;
-/// Time after which one goes out for data: clients are told no sooner that it arrived.
+/// Acknowledgement delay for data frames. It is short because the acknowledgement to the client
+/// waits for it.
 const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(1);
-/// Time after which one goes out at the latest.
+/// Maximum acknowledgement delay for any frame.
 const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(50);
-/// Longest that a caller may have its question wait for clarity.
+/// Upper limit for the timeout that a caller requests for an indirect ping.
 const INQUIRY_MAX: Duration = Duration::from_secs(5);
-/// Connections of other nodes that are carried at a time: three for each pair that is cut.
+/// Maximum number of concurrent tunnels. Each partitioned pair of nodes needs three.
 const TUNNELS_MAX: usize = 1024;
-/// Nodes remembered.
+/// Maximum number of sending nodes tracked.
 const NODES_MAX: usize = 4096;
 
-/// What the service needs.
+/// Dependencies of [`MeshService`].
 pub struct ServiceConfig {
-    /// Who we are.
+    /// This node's identity.
     pub own: Own,
-    /// Where frames go.
+    /// Queue for received messages.
     pub inbound: mpsc::Sender<Inbound>,
-    /// Decides who gets in.
+    /// Validates enrollment requests.
     pub doorkeeper: Doorkeeper,
-    /// Lets go of sessions.
+    /// Releases sessions that other nodes claim.
     pub claims: Arc<dyn Claims>,
-    /// The sending side: where other nodes are, and where their pings are noted.
+    /// The sending side of the mesh, which has the node addresses and liveness tables.
     pub mesh: super::Mesh,
-    /// What this node says is wrong with itself.
+    /// The health fault that this node reports.
     pub ailing: Ailing,
     /// Whether `Crash` is allowed.
     pub may_crash: bool,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
-/// Who lets go of sessions that another node has taken over.
+/// Releases sessions that another node has taken over.
 #[tonic::async_trait]
 pub trait Claims: Send + Sync {
-    /// Ends the session here and says what is held of it.
+    /// Ends the local session, if any, and returns the state stored for it.
     async fn claim(&self, request: ClaimRequest) -> ClaimReply;
 }
 
@@ -77,22 +78,22 @@ struct Shared {
     config: ServiceConfig,
     /// One entry per sending node, shared by its successive streams.
     senders: Mutex<BTreeMap<NodeId, Arc<AsyncMutex<Sender>>>>,
-    /// How many more connections of other nodes may be carried.
+    /// Permits that limit the number of concurrent tunnels.
     tunnels: Arc<Semaphore>,
 }
 
-/// How far a sending node has got. Held locked from the check of a frame's sequence until the frame
-/// is handed on, so that two streams of one sender cannot overtake each other.
+/// Receive state for one sending node. It stays locked from the sequence check until delivery, so
+/// that two streams cannot reorder frames.
 #[derive(Default)]
 struct Sender {
     boot: BootId,
     sequence: u64,
-    /// Counts streams; an older stream ends when a newer one has come.
+    /// Generation of the newest stream. Older streams end when they see a higher value.
     stream: u64,
 }
 
 impl MeshService {
-    /// A service without senders.
+    /// Creates the service.
     #[must_use]
     pub fn new(config: ServiceConfig) -> Self {
         Self {
@@ -200,14 +201,15 @@ impl Shared {
                     reply(&replies, link_reply::Message::Heartbeat(beat)).await?;
                 }
                 Some(link_request::Message::Hello(_)) => {
-                    return Err(Status::invalid_argument("a second hello"));
+                    return Err(Status::invalid_argument("duplicate hello"));
                 }
                 None => return Ok(()),
             }
         }
     }
 
-    /// Hands a frame on; `None` when this stream has been replaced or the node is stopping.
+    /// Delivers a frame unless it is a duplicate, and returns the sequence number to acknowledge.
+    /// Returns `None` if the stream was replaced or the node is stopping.
     async fn take(
         &self,
         from: NodeId,
@@ -235,7 +237,7 @@ impl Shared {
                     self.config.metrics.mesh_dropped.inc();
                 }
             } else {
-                // The place first: a frame counts as taken only once it is certainly handed on.
+                // Reserve first: the sequence number may advance only once delivery is certain.
                 self.config.inbound.reserve().await.ok()?.send(inbound);
             }
         }
@@ -280,7 +282,7 @@ impl Mesh for MeshService {
         match self.shared.config.doorkeeper.enroll(request) {
             Ok(reply) => Ok(Response::new(reply)),
             Err(refusal) => {
-                warn!(peer = node, %refusal, "a node is not let in");
+                warn!(peer = node, %refusal, "enrollment rejected");
                 Err(Status::failed_precondition(refusal.to_string()))
             }
         }
@@ -361,7 +363,7 @@ impl Mesh for MeshService {
         let permit = permit.map_err(|_| Status::resource_exhausted("too many tunnels"))?;
         let mut parts = request.into_inner();
         let first = parts.message().await?;
-        let first = first.ok_or_else(|| Status::invalid_argument("no part names the node"))?;
+        let first = first.ok_or_else(|| Status::invalid_argument("missing tunnel target"))?;
         let node = NodeId(first.node);
         let address = self.shared.config.mesh.address(node);
         let address = address.ok_or_else(|| Status::not_found(format!("no node {node}")))?;
@@ -379,10 +381,10 @@ impl Mesh for MeshService {
     }
 }
 
-/// Ends the process as a crash does: no destructor runs, no peer is told.
+/// Kills this process with SIGKILL. No destructor runs and no peer is notified.
 #[expect(
     unsafe_code,
-    reason = "only the system can end a process without a trace"
+    reason = "sending SIGKILL needs libc"
 )]
 pub fn crash() -> ! {
     // SAFETY: no memory is involved; the call ends this process.

@@ -1,4 +1,4 @@
-//! Two nodes on loopback, joined by a real gRPC connection that breaks.
+//! Tests of the mesh over loopback gRPC connections, including disconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::secret;
 const SECRET: &str = "a secret for tests";
 const SKEW: Duration = Duration::from_secs(5);
 
-/// Holds nothing.
+/// A claim handler that has no sessions.
 struct Nothing;
 
 #[tonic::async_trait]
@@ -53,7 +53,7 @@ fn own(node: u64) -> Own {
 }
 
 fn metrics() -> Arc<Metrics> {
-    Metrics::new(NodeId(1)).expect("no clash")
+    Metrics::new(NodeId(1)).expect("metric names are unique")
 }
 
 impl Drop for Side {
@@ -103,7 +103,7 @@ impl Side {
         side
     }
 
-    /// Serves, on the same port as before if there was one.
+    /// Starts the server, reusing its previous port if it had one.
     async fn serve(&mut self) {
         let listener = loop {
             match TcpListener::bind(&self.address).await {
@@ -116,7 +116,7 @@ impl Side {
         let server = MeshServer::new(self.service.clone());
         let routes = tonic::service::Routes::new(self.channels.guard(server));
         let channels = self.channels.clone();
-        // A runtime of its own: when it is dropped, open streams break as with a process.
+        // Dropping this dedicated runtime breaks open streams, as a process exit would.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -158,7 +158,7 @@ fn data(number: u32) -> Body {
 }
 
 #[tokio::test]
-async fn reliable_frames_arrive_in_order_and_once_across_breaks() {
+async fn reliable_frames_arrive_once_and_in_order_across_reconnects() {
     let mut receiver = Side::new(2).await;
     let sender = Mesh::new(own(1), channels(SECRET), metrics());
     sender.set_nodes(&BTreeMap::from([(NodeId(2), receiver.address.clone())]));
@@ -186,11 +186,11 @@ async fn reliable_frames_arrive_in_order_and_once_across_breaks() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_removed_and_added_again_gets_everything() {
+async fn no_frames_are_lost_after_a_node_is_removed_and_added_again() {
     let mut receiver = Side::new(2).await;
     let sender = Mesh::new(own(1), channels(SECRET), metrics());
     let nodes = BTreeMap::from([(NodeId(2), receiver.address.clone())]);
-    // As it is for a node that reads the log from its beginning.
+    // A node that replays the log from the start sees such removals and additions.
     for round in 0..3_u32 {
         sender.set_nodes(&nodes);
         let numbers = round * 100..(round + 1) * 100;
@@ -205,12 +205,12 @@ async fn a_node_that_is_removed_and_added_again_gets_everything() {
 }
 
 #[tokio::test]
-async fn a_node_is_reached_by_way_of_another_one() {
+async fn detour_reaches_a_node_through_a_third_node() {
     let mut receiver = Side::new(2).await;
     let carrier = Side::new(3).await;
     let pool = channels(SECRET);
     let sender = Mesh::new(own(1), pool.clone(), metrics());
-    // Where the sender looks for node 2 there is nobody; node 3 knows better.
+    // The sender has a closed port as node 2's address. Node 3 has the real address.
     let nowhere = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = nowhere.local_addr().expect("bound").to_string();
     drop(nowhere);
@@ -227,8 +227,8 @@ async fn a_node_is_reached_by_way_of_another_one() {
     assert_eq!(receiver.next().await.sequence, 7);
     let sign = || sender.signs().of(NodeId(2)).expect("known");
     eventually("a heartbeat is answered", || sign().echoed.is_some()).await;
-    assert_eq!(sign().contact(), None, "signs of life stay direct");
-    // Both ends count it.
+    assert_eq!(sign().contact(), None, "pings stay direct");
+    // The receiver also records heartbeats that arrive over the detour.
     let signs = receiver.mesh.signs();
     receiver
         .mesh
@@ -240,7 +240,7 @@ async fn a_node_is_reached_by_way_of_another_one() {
     })
     .await;
 
-    // Without the way round nothing arrives, and all of it once there is one again.
+    // Without the detour the link is down. Queued frames arrive once the detour is restored.
     sender.set_detour(NodeId(2), None);
     eventually("the link is down", || {
         !sender.health()[&NodeId(2)].connected
@@ -252,7 +252,7 @@ async fn a_node_is_reached_by_way_of_another_one() {
 }
 
 #[tokio::test]
-async fn only_nodes_of_the_cluster_are_carried_to() {
+async fn tunnel_to_an_unknown_node_is_refused() {
     let carrier = Side::new(3).await;
     let pool = channels(SECRET);
     let sender = Mesh::new(own(1), pool.clone(), metrics());
@@ -293,17 +293,17 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn a_dead_process_is_found_gone_at_once_and_its_next_start_heard() {
+async fn process_exit_is_detected_promptly_and_cleared_on_restart() {
     let mut other = Side::new(2).await;
     let watcher = Mesh::new(own(1), channels(SECRET), metrics());
     watcher.set_nodes(&BTreeMap::from([(NodeId(2), other.address.clone())]));
-    let sign = || watcher.signs().of(NodeId(2)).expect("listened to");
+    let sign = || watcher.signs().of(NodeId(2)).expect("the node is tracked");
     eventually("it answers", || sign().contact().is_some()).await;
     assert_eq!(sign().boot, Some(BootId(200)));
     assert!(!sign().is_gone(Instant::now()));
     assert_eq!(sign().ailment, None);
     other.ailing.set(Ailment::Disk);
-    eventually("it says that it is ill", || {
+    eventually("the health fault is reported", || {
         sign()
             .ailment
             .is_some_and(|(ailment, _)| ailment == Ailment::Disk)
@@ -314,7 +314,7 @@ async fn a_dead_process_is_found_gone_at_once_and_its_next_start_heard() {
     other.cut();
     eventually("it is gone", || sign().is_gone(Instant::now())).await;
     let took = cut.elapsed();
-    // Long before any bound of silence: nobody waits for pings here.
+    // Refused connections reveal the exit before the failure timeout.
     assert!(took < Duration::from_millis(400), "took {took:?}");
     let find = watcher.signs().find(NodeId(2), BootId(200), BOUND, BOUND);
     assert_eq!(find.await, Finding::Gone);
@@ -327,7 +327,7 @@ async fn a_dead_process_is_found_gone_at_once_and_its_next_start_heard() {
     let find = watcher.signs().find(NodeId(2), BootId(200), BOUND, BOUND);
     assert_eq!(find.await, Finding::Heard);
     let find = watcher.signs().find(NodeId(2), BootId(100), BOUND, BOUND);
-    assert_eq!(find.await, Finding::Gone, "another start answers");
+    assert_eq!(find.await, Finding::Gone, "another boot responds");
 }
 
 /// Nodes 1 and 2, which ping each other.
@@ -342,37 +342,37 @@ async fn pair() -> [Side; 2] {
 }
 
 #[tokio::test]
-async fn idle_nodes_rest_until_one_of_them_has_a_participant() {
+async fn idle_nodes_pause_pings_until_one_has_a_participant() {
     let sides = pair().await;
-    let sign = || sides[0].mesh.signs().of(NodeId(2)).expect("listened to");
+    let sign = || sides[0].mesh.signs().of(NodeId(2)).expect("the node is tracked");
     for side in &sides {
         side.mesh.signs().set_idle(true);
     }
     let rests = || sign().contact() > Some(sign().last() + BOUND);
-    eventually("a promise stands in for pings", rests).await;
+    eventually("a grace period replaces pings", rests).await;
 
     sides[1].mesh.signs().set_idle(false);
     let busy = Instant::now();
-    eventually("the other node asks for no more promises", || {
+    eventually("the other node stops requesting grace periods", || {
         sign().last() > busy + REST * 2 && sign().silent_from() == sign().last()
     })
     .await;
-    assert!(!rests(), "and it gives none");
+    assert!(!rests(), "a busy node grants no grace period");
 }
 
 #[tokio::test]
-async fn two_nodes_come_to_take_turns_with_their_pings() {
+async fn two_nodes_alternate_their_pings() {
     let sides = pair().await;
     let interval = BOUND / ping::PINGS_PER_BOUND;
     for (side, other) in sides.iter().zip([2, 1]) {
-        let sign = || side.mesh.signs().of(NodeId(other)).expect("listened to");
+        let sign = || side.mesh.signs().of(NodeId(other)).expect("the node is tracked");
         let may_skip = || sign().may_skip_ping(interval, Instant::now());
         eventually("the other node confirms replies", may_skip).await;
     }
 }
 
 #[tokio::test]
-async fn a_reply_asks_for_confirmation_only_if_the_caller_offers_it() {
+async fn ping_reply_requests_confirmation_only_if_the_caller_offers_it() {
     let mesh = Mesh::new(own(2), channels(SECRET), metrics());
     let responder = ping::Responder::new(mesh, Ailing::default());
     let asks = |has_turn, confirms| {
@@ -390,8 +390,8 @@ async fn a_reply_asks_for_confirmation_only_if_the_caller_offers_it() {
 }
 
 #[tokio::test]
-async fn a_port_that_takes_connections_but_never_answers_is_silent_not_gone() {
-    // What a stopped process looks like: the kernel accepts for it.
+async fn frozen_process_is_reported_as_silent_not_exited() {
+    // Simulate a frozen process: the kernel accepts connections, but nothing responds.
     let frozen = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = frozen.local_addr().expect("bound").to_string();
     let side = Side::new(2).await;
@@ -408,7 +408,7 @@ async fn a_port_that_takes_connections_but_never_answers_is_silent_not_gone() {
             .is_gone(Instant::now())
     );
 
-    // Asked through another node, the answer is the same.
+    // An indirect ping gives the same result.
     let asker = Mesh::new(own(1), channels(SECRET), metrics());
     asker.set_nodes(&BTreeMap::from([(NodeId(2), side.address.clone())]));
     let found = asker
@@ -440,18 +440,18 @@ fn request() -> EnrollRequest {
 }
 
 #[tokio::test]
-async fn fitting_nodes_get_the_certificate() {
+async fn enrollment_returns_the_certificate_to_a_compatible_node() {
     let side = Side::new(2).await;
     let seeds = ["127.0.0.1:1".to_owned(), side.address.clone()];
     let enrolled = enroll::enroll(&channels(SECRET), SECRET, &seeds, &request())
         .await
-        .expect("let in");
+        .expect("enrolled");
     assert_eq!(enrolled.cluster_id, "C_1");
     assert_eq!(enrolled.certificate, b"PEM");
 }
 
 #[tokio::test]
-async fn others_are_refused_with_what_to_do() {
+async fn enrollment_rejects_incompatible_nodes_with_a_reason() {
     let side = Side::new(2).await;
     let seeds = [side.address.clone()];
     let refused = async |request: EnrollRequest, secret: &'static str| {
@@ -478,11 +478,11 @@ async fn others_are_refused_with_what_to_do() {
 }
 
 #[tokio::test]
-async fn without_an_answer_it_says_whom_it_asked() {
+async fn enrollment_error_lists_the_unreachable_seeds() {
     let seeds = ["127.0.0.1:1".to_owned()];
     let error = enroll::enroll(&channels(SECRET), SECRET, &seeds, &request())
         .await
-        .expect_err("nobody there");
+        .expect_err("the seed is unreachable");
     assert!(matches!(error, EnrollError::Unreachable { .. }));
     assert!(error.to_string().contains("127.0.0.1:1"), "{error}");
 }

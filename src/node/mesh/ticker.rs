@@ -1,7 +1,7 @@
-//! When the tasks in [`crate::control`] look at the signs of life.
+//! The timer on which the tasks in [`crate::control`] check the liveness table.
 //!
-//! While all nodes answer, nothing can become due before the next ping, so one look per ping is
-//! enough. A missing answer or a delay of this process makes the looks frequent.
+//! While all nodes respond, no timeout can expire before the next ping, so one tick per ping
+//! suffices. A missing response or a local stall shortens the interval.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use tokio::time::{Instant, sleep_until};
 use super::Signs;
 use super::ping::PINGS_PER_BOUND;
 
-/// Time between looks while something is wrong. Verdicts and detours come later by up to as much.
+/// Tick interval after a missing response or a local stall. It bounds the added delay of failure
+/// detection and detours.
 const ALERT: Duration = Duration::from_millis(25);
-/// Longest time between looks.
+/// Maximum tick interval.
 const CALM_MAX: Duration = Duration::from_millis(100);
 
-/// The timer of one task.
+/// An adaptive timer for one control task.
 pub struct Looks {
     signs: Signs,
     ping_interval: Duration,
@@ -25,7 +26,7 @@ pub struct Looks {
 }
 
 impl Looks {
-    /// The first look is due at once. `bound`: silence that makes a node unreachable.
+    /// Creates a ticker whose first tick is due immediately. `bound` is the failure timeout.
     #[must_use]
     pub fn new(signs: &Signs, bound: Duration) -> Self {
         let now = Instant::now();
@@ -37,20 +38,20 @@ impl Looks {
         }
     }
 
-    /// Brings the next look forward, as a missing answer does.
+    /// Schedules the next tick within the short interval.
     pub fn run_soon(&mut self) {
         self.due = self.due.min(next_beat(ALERT));
     }
 
-    /// Whether no answer is missing and this process runs in time.
+    /// Returns whether all nodes respond to pings and this process has not stalled.
     #[must_use]
     pub fn is_calm(&self) -> bool {
         self.signs.is_calm(self.ping_interval * 3 / 2)
     }
 
-    /// Waits for the next look, and returns how long after the last one it was due. Cancel safe.
+    /// Waits for the next tick and returns its scheduled interval. Cancel safe.
     pub async fn tick(&mut self) -> Duration {
-        // The next look then comes before half of the bound, where suspicion begins.
+        // Tick before half the failure timeout has passed, when a node becomes suspect.
         if !self.is_calm() {
             self.run_soon();
         }
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_does_not_answer_brings_the_look_forward() {
+    async fn unresponsive_node_shortens_the_tick_interval() {
         let signs = Signs::default();
         let mut looks = Looks::new(&signs, Duration::from_millis(500));
         looks.due += CALM_MAX;

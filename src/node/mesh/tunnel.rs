@@ -1,11 +1,11 @@
-//! Connections to a node by way of another one, while the direct way is cut.
+//! Tunnels connections through a third node while the direct path is down.
 //!
 //! ```text
-//! caller ══ parts on a stream of the mesh ══ node on the way ══ TCP ══ cluster port of the third
+//! caller ══ chunks on a mesh stream ══ transit node ══ TCP ══ target's cluster port
 //! ```
 //!
-//! The node on the way sees bytes only: with `cluster.tls` they are encrypted between the two ends. It
-//! connects to nodes of the cluster alone, named by id.
+//! The transit node copies opaque bytes, which `cluster.tls` encrypts end to end. It connects only
+//! to cluster members, named by id.
 
 use std::future::Future;
 use std::io;
@@ -24,18 +24,18 @@ use tonic::{Status, Streaming};
 use super::proto::TunnelPart;
 use super::proto::mesh_client::MeshClient;
 
-/// Bytes of one part.
+/// Maximum chunk size in bytes.
 const PART_MAX: usize = 16 * 1024;
-/// Parts handed to the stream ahead of its flow control.
+/// Capacity, in chunks, of the channel that feeds the gRPC stream.
 const PARTS_AHEAD: usize = 16;
-/// Bytes that wait at the caller's end.
+/// Buffer size at the caller's end, in bytes.
 const BUFFER: usize = 64 * 1024;
-/// Longest time to open a tunnel, at each of its two ends.
+/// Timeout for opening each hop of a tunnel.
 const OPEN_MAX: Duration = Duration::from_millis(500);
-/// Longest time that a node on the way waits for its target to take what it was sent.
+/// Timeout for writing one chunk out of the tunnel.
 const WRITE_MAX: Duration = Duration::from_secs(10);
 
-/// The way to `target` by the node at `via`.
+/// A tunnel to `target` through the node at address `via`.
 pub(super) struct Through {
     pub(super) channels: Channels,
     pub(super) via: String,
@@ -63,7 +63,7 @@ impl Tunnel for Through {
             let (near, far) = tokio::io::duplex(BUFFER);
             tokio::spawn(async move {
                 let (read, mut write) = tokio::io::split(far);
-                // The first end to finish ends the other: nothing here speaks one way only.
+                // Closing either direction closes both, since no user of a tunnel needs half-close.
                 tokio::select! {
                     () = send(read, |part| send_part(&parts, part)) => {}
                     () = receive(incoming, &mut write) => {}
@@ -82,7 +82,7 @@ async fn reply_part(parts: &mpsc::Sender<Result<TunnelPart, Status>>, part: Tunn
     parts.send(Ok(part)).await.is_ok()
 }
 
-/// Hands bytes on as parts until there are no more, or nobody takes them.
+/// Reads bytes and sends them as chunks until either side closes.
 async fn send<R, T>(mut from: R, mut hand_on: impl FnMut(TunnelPart) -> T)
 where
     R: AsyncRead + Unpin,
@@ -100,7 +100,7 @@ where
     }
 }
 
-/// Writes parts out until there are no more, or nobody takes them.
+/// Writes received chunks to `to` until the stream ends or a write fails.
 async fn receive<W: AsyncWrite + Unpin>(mut parts: Streaming<TunnelPart>, to: &mut W) {
     while let Ok(Some(part)) = parts.message().await {
         let writing = tokio::time::timeout(WRITE_MAX, to.write_all(&part.data));
@@ -110,7 +110,7 @@ async fn receive<W: AsyncWrite + Unpin>(mut parts: Streaming<TunnelPart>, to: &m
     }
 }
 
-/// The node on the way: connects to `address` and carries bytes until either end is done.
+/// Runs on the transit node: connects to `address` and copies bytes until either end closes.
 ///
 /// # Errors
 /// `Unavailable` if the target cannot be reached.

@@ -1,4 +1,4 @@
-//! Answers the calls of other regions. Any node of a region does.
+//! Server side of the RPCs between regions. Every node runs it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use crate::mesh::proto;
 use crate::mesh::proto::regions_server::Regions;
 use crate::proposal::{can_change, new_request};
 
-/// Least time between two batches of a feed. Each costs the other region an entry of its log.
+/// Minimum interval between feed batches. Each batch costs the importing region one log entry.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// Longest time between two batches. Empty ones show that the region lives.
+/// Maximum interval between feed batches. Empty batches serve as heartbeats.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
-/// Bytes of one message of a feed.
+/// Maximum size of one feed message in bytes.
 const PART_BYTES: usize = 256 * 1024;
-/// How long after its start a node waits for the log to tell which nodes have restarted.
+/// Maximum wait after startup for the log to record which nodes have restarted.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
 
 type Parts = mpsc::Sender<Result<proto::FeedPart, Status>>;
@@ -45,7 +45,7 @@ fn unavailable(error: impl ToString) -> Status {
 }
 
 impl RegionService {
-    /// For a node that starts now.
+    /// Creates the service. Call at node startup.
     #[must_use]
     pub fn new(remote: Remote) -> Self {
         Self {
@@ -63,8 +63,8 @@ impl RegionService {
         ))
     }
 
-    /// After a restart of the whole region, the log lists sessions of processes that have ended.
-    /// Exporting them would show participants that left long ago.
+    /// Returns whether the log has the current boot of every live node, or the wait has timed out.
+    /// After a region restarts, an earlier export would include stale participants.
     fn is_settled(&self, state: &State) -> bool {
         let mut alive = state.nodes.values().filter(|node| !node.state.is_lost());
         self.started.elapsed() > SETTLE_MAX
@@ -163,7 +163,7 @@ impl Regions for RegionService {
         let entry = entry.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let group = &self.remote.group;
         let result = if matches!(entry.command, Command::Region(_)) {
-            // A join waits for its seat, and seats are not exported.
+            // Skip cross-region replication: seats are not exported, and a join is waiting.
             group.propose(entry.request, entry.command).await
         } else {
             let spread = self.remote.propose_here(entry.request, entry.command);
@@ -194,7 +194,7 @@ impl Regions for RegionService {
         };
         let added = self.remote.propose(new_request(), add.into()).await;
         added.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        info!(%region, founder = %node, "a region was added");
+        info!(%region, first_node = %node, "a region was added");
         let enter = self.remote.group.state().introduction(region);
         Ok(Response::new(proto::BootstrapReply {
             entry: encode(new_request(), enter.into()).into(),

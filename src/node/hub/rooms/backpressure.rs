@@ -1,11 +1,11 @@
-//! Pauses senders of reliable data whose readers are on other nodes and fall behind.
+//! Backpressure across nodes: pauses a sender of reliable data while remote receivers lag.
 //!
 //! ```text
-//! sender's node ─ Data ─► readers' node: RemoteSender counts what its readers have not taken
-//!       ▲                        │ too much, or little again
-//!       └──────── Pace ◄─────────┘ the sender's window stays closed until Pace says "go on", or until FORGET
+//! sender's node ─ Data ─► receivers' node: RemoteSender counts unread bytes
+//!       ▲                        │ high or low watermark crossed
+//!       └──────── Pace ◄─────────┘ the sender's window stays closed until a resume or a timeout
 //! ```
-//! Readers on the sender's own node hold the shares of its messages themselves.
+//! Receivers on the sender's own node hold shares of its backlog directly.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,22 +16,22 @@ use flotilla_model::id::{NodeId, ParticipantSid, RoomName};
 use super::{Outgoing, Rooms};
 use crate::mesh::{Body, proto};
 
-/// Bytes on their way to readers here at which a sender on another node is paused.
+/// High watermark: unread bytes at which a remote sender is paused.
 const PAUSE_FROM: usize = Backlog::FULL / 2;
-/// Bytes at which it may go on. Above 0, so that readers have something to take until the sender
-/// has heard of it.
+/// Low watermark: unread bytes at which a remote sender resumes. It is above 0 so that receivers
+/// stay busy while the resume is in flight.
 const GO_ON_FROM: usize = Backlog::FULL / 8;
-/// How often a pause is repeated.
+/// Interval for refreshing a pause at the sender's node.
 const REPEAT: Duration = Duration::from_secs(1);
-/// A pause that is not repeated for this long has ended: the readers' node is gone, or its message
-/// was lost.
+/// Timeout for a pause that is not refreshed, because the receivers' node failed or its message was
+/// lost.
 const FORGET: Duration = Duration::from_secs(3);
 
-/// A sender on another node, as its readers' node sees it.
+/// Backpressure state for a sender on another node.
 pub(super) struct RemoteSender {
     home: NodeId,
     backlog: Backlog,
-    /// When its node was told last that it is paused; `None`: it is not.
+    /// When the last pause was sent to the sender's node. `None` if the sender is not paused.
     paused: Option<Instant>,
 }
 
@@ -44,7 +44,7 @@ impl RemoteSender {
         }
     }
 
-    /// Counts a message that came from the sender's node.
+    /// Adds a received message to the sender's backlog.
     pub(super) fn add(&mut self, home: NodeId, bytes: usize) -> Share {
         if std::mem::replace(&mut self.home, home) != home {
             self.paused = None;
@@ -52,7 +52,7 @@ impl RemoteSender {
         self.backlog.add(bytes)
     }
 
-    /// What the sender's node is to be told now, if anything: whether the sender is paused.
+    /// Returns the update due for the sender's node, if any: true to pause, false to resume.
     fn news(&mut self, now: Instant) -> Option<bool> {
         let bytes = self.backlog.bytes();
         match self.paused {
@@ -77,7 +77,8 @@ impl RemoteSender {
 #[derive(Default)]
 pub(super) struct PausedBy {
     backlog: Option<Backlog>,
-    /// When each node said so last, and the share that keeps the sender's window closed.
+    /// For each node, the time of its last pause and the share that keeps the sender's window
+    /// closed.
     nodes: BTreeMap<NodeId, (Instant, Share)>,
 }
 
@@ -94,7 +95,7 @@ impl PausedBy {
         }
     }
 
-    /// Forgets old pauses; whether one is left.
+    /// Removes expired pauses and returns whether any remains.
     fn is_paused(&mut self, now: Instant) -> bool {
         let is_new = |at: &Instant| now.saturating_duration_since(*at) < FORGET;
         self.nodes.retain(|_, (at, _)| is_new(at));
@@ -103,7 +104,7 @@ impl PausedBy {
 }
 
 impl Rooms {
-    /// Tells a sender's node if the readers here have fallen behind, or have caught up.
+    /// Sends a pause or resume to a remote sender's node if its backlog requires one.
     pub(super) fn pace_sender(&mut self, now: Instant, name: &RoomName, sid: &ParticipantSid) {
         let local = self.rooms.get_mut(name);
         let Some(sender) = local.and_then(|local| local.remote_senders.get_mut(sid)) else {
@@ -125,7 +126,7 @@ impl Rooms {
         }
     }
 
-    /// Another node pauses a local sender, or lets it go on.
+    /// Handles another node's request to pause or resume a local sender.
     pub(super) fn take_pace(&mut self, now: Instant, from: NodeId, pace: proto::Pace) {
         let key = (RoomName(pace.room), ParticipantSid(pace.sid));
         let local = self.rooms.get_mut(&key.0);
@@ -136,12 +137,12 @@ impl Rooms {
         }
     }
 
-    /// Whether a sender waits for its readers, here or elsewhere.
+    /// Returns whether any local or remote sender is paused.
     pub fn has_paused(&self) -> bool {
         !self.paused_remote.is_empty() || !self.paused_local.is_empty()
     }
 
-    /// Checks all paused senders, here and elsewhere.
+    /// Refreshes or ends the pauses of all local and remote senders.
     pub fn pace(&mut self, now: Instant) {
         for (name, sid) in std::mem::take(&mut self.paused_remote) {
             self.pace_sender(now, &name, &sid);

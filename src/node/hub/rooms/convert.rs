@@ -1,4 +1,4 @@
-//! Data messages as the mesh carries them.
+//! Converts data messages to and from their mesh protobuf form.
 
 use std::time::Instant;
 

@@ -1,6 +1,7 @@
-//! Data from nodes that have applied more of the log than this one. It waits here until this node
-//! has applied the revision that the sending node had: only then the readers are known. Owned by
-//! [`super::Rooms`].
+//! Defers messages from nodes that have applied more of the log than this one.
+//!
+//! The recipients of a message are known only once this node reaches the sender's revision. Owned
+//! by [`super::Rooms`].
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,18 +11,18 @@ use prost::Message as _;
 
 use crate::mesh::proto;
 
-/// Messages of one node that wait for a revision, oldest first.
+/// Deferred messages from one node, oldest first.
 #[derive(Default)]
 pub(super) struct Ahead {
     waiting: VecDeque<(Instant, Waiting)>,
     bytes: usize,
 }
 
-/// A message that may have to wait for a revision.
+/// A message that is deferred until this node reaches the sender's revision.
 pub(super) enum Waiting {
     Data(proto::Data),
     Wanted(proto::Wanted),
-    /// Needs no revision, but must not overtake the answer that it ends.
+    /// The end of a replay. It needs no revision, but must not overtake the replayed messages.
     Answered(BootId, proto::Answered),
 }
 
@@ -34,7 +35,7 @@ impl Waiting {
         }
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate size in bytes.
     fn len(&self) -> usize {
         match self {
             Self::Data(data) => data.payload.len(),
@@ -44,10 +45,11 @@ impl Waiting {
     }
 }
 
-/// Bytes that may wait for one node. Beyond it the oldest messages are handled with the state as it
-/// is.
+/// Maximum deferred bytes per node. Above it, the oldest messages are handled with the current
+/// state.
 const AHEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long a message of another region waits. That region may have died before it exported the revision.
+/// Timeout for deferring a message from another region, which may fail before exporting the
+/// revision.
 const IMPORT_MAX: Duration = Duration::from_secs(1);
 
 impl Ahead {
@@ -56,8 +58,8 @@ impl Ahead {
         self.waiting.push_back((now, waiting));
     }
 
-    /// The next message that this revision, or the lack of space, lets through. With `now`, also one that
-    /// has waited for [`IMPORT_MAX`].
+    /// Pops the oldest message if `revision` covers it or the queue exceeds its limit. If `now` is
+    /// given, also pops a message older than [`IMPORT_MAX`].
     pub(super) fn pop(&mut self, revision: u64, now: Option<Instant>) -> Option<Waiting> {
         let (since, first) = self.waiting.front()?;
         let is_due = first.revision() <= revision || now >= Some(*since + IMPORT_MAX);

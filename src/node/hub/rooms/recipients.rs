@@ -1,4 +1,4 @@
-//! Which nodes and which sessions get a data message or speaker levels.
+//! Selects the nodes and sessions that receive a data message or speaker levels.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use flotilla_signal::data::DataOut;
 use super::{LocalRoom, Missed};
 use crate::inbox::Message;
 
-/// The other nodes with a receiver of a message, or with the API call that it answers.
+/// Returns the other nodes that host a recipient of the message, or the RPC call that it responds
+/// to.
 pub(super) fn nodes_of_audience(
     state: &State,
     name: &RoomName,
@@ -38,7 +39,7 @@ pub(super) fn nodes_of_audience(
     nodes
 }
 
-/// Other nodes that serve participants of a room who are to get something.
+/// Returns the other nodes that are home to a room participant matching `wants`.
 pub(super) fn nodes_for(
     state: &State,
     name: &RoomName,
@@ -56,9 +57,10 @@ pub(super) fn nodes_for(
     })
 }
 
-/// To everybody here whom a message is for. Numbered ones are sent again, in order, to whoever
-/// moves: those who came from elsewhere after the state in view of which they were sent take them
-/// only as the next one. Returns how many were missed.
+/// Delivers a message to its local recipients and returns the drop counts.
+///
+/// A session taken over after `sent_at` accepts a sequenced message only if it is next in order.
+/// Otherwise it relies on the replay.
 pub(super) fn deliver(
     (local, room): (&LocalRoom, Option<&Room>),
     message: &Arc<DataOut>,

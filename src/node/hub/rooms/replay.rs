@@ -1,12 +1,11 @@
-//! What is sent again to participants that join or move.
+//! Replays cached reliable messages to participants that join or change home.
 //!
-//! ```text
-//! joined ─ replay ───────────── what was sent between the join and the moment the senders' homes learnt of it
-//! moved ── replay_moved ─────── what was on its way to the former home, from the new home itself, and, as it asks for it,
-//!                              from the senders' homes, or, if one has forgotten it, from whom it was sent again
-//! a home has forgotten ──────── replay_forgotten: what came from it, from everybody else, to those who moved meanwhile
-//! a lost home is heard late ─── replay_late: from the node that hears it, to participants that moved meanwhile
-//! ```
+//! | trigger | messages | replayed by |
+//! |---|---|---|
+//! | join | sent before the sender's home applied the join | the senders' homes |
+//! | move | in flight to the previous home | the new home, and other nodes on request |
+//! | node lost or restarted | from that node, for recently moved participants | all other nodes |
+//! | late message from a lost node | that message | the receiving node |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,28 +23,28 @@ use super::{LocalSession, Outgoing, Rooms, to_proto};
 use crate::inbox::Message;
 use crate::mesh::{Body, proto};
 
-/// Runs of numbers that are told of each sender and cache, at most, when others are asked for the rest. What is not told is
-/// sent once more than needed.
+/// Maximum number of sequence ranges per sender and cache in a replay request. Messages in omitted
+/// ranges are replayed as duplicates.
 const RUNS_PER_SENDER: usize = 16;
-/// Of all senders.
+/// Maximum total number of sequence ranges in a replay request.
 const RUNS_MAX: usize = 1024;
 
-/// Where a message came from: a node, and which start of it. Another start of it has nothing to send again.
+/// The node and boot that a message came from. A restart empties that node's replay caches.
 pub(super) type Origin = (NodeId, BootId);
 
-/// Why others are asked for what a participant lacks.
+/// The reason for sending replay requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Why {
-    /// It has come from this node, and been given all that is kept here.
+    /// The participant moved from the given node. All local caches have been replayed to it.
     Moved(NodeId),
-    /// This node is lost, and what came from it has been given.
+    /// The given node is lost. Its locally cached messages have been replayed.
     Lost(NodeId),
-    /// This node was lost when the others were asked, and is back. What came from it meanwhile may not have been
-    /// given, since it did not know of the move.
+    /// The given node was lost during the earlier requests and has recovered. It was unaware of the
+    /// move, so its messages may not have been delivered.
     Back(NodeId),
 }
 
-/// Sends kept messages once more.
+/// Sends cached messages to local sessions or other nodes.
 struct Again<'a> {
     now: Instant,
     node: NodeId,
@@ -55,7 +54,8 @@ struct Again<'a> {
 }
 
 impl Again<'_> {
-    /// To one participant, wherever it is at home; `sessions` are those of the room here.
+    /// Replays a message to one participant, local or remote. `sessions` are the room's local
+    /// sessions.
     fn send(
         &mut self,
         name: &RoomName,
@@ -71,7 +71,7 @@ impl Again<'_> {
         }
     }
 
-    /// To another node, for this participant alone.
+    /// Sends a message to node `to`, addressed only to participant `only`.
     fn hand_on(&mut self, name: &RoomName, sent: &Sent, to: NodeId, only: &ParticipantSid) {
         let data = to_proto(self.now, name, sent, Some(only), self.revision);
         let outgoing = Outgoing::new(self.state, to, Body::Data(data), true);
@@ -80,7 +80,7 @@ impl Again<'_> {
 }
 
 impl Rooms {
-    /// For a caller that holds no room meanwhile.
+    /// Returns a replayer, which borrows all of `self`.
     fn again(&mut self, now: Instant) -> Again<'_> {
         Again {
             now,
@@ -91,9 +91,11 @@ impl Rooms {
         }
     }
 
-    /// A participant joined `age` ago, here or elsewhere. It gets what participants here have sent since then.
-    /// As with LiveKit it gets nothing older: a client that joins anew has had that already.
-    /// Messages of senders that have left are not sent, because the client would not know those senders.
+    /// Replays the local senders' messages since a participant's join, which was `age` ago.
+    ///
+    /// As in LiveKit, older messages are skipped: a rejoining client already received them.
+    /// Messages from senders that have left are skipped too, because the client would not know
+    /// those senders.
     pub(super) fn replay(
         &mut self,
         now: Instant,
@@ -129,13 +131,14 @@ impl Rooms {
             }
         }
         if let Some(session) = local.sessions.get_mut(&joined.sid) {
-            trace!(participant = %joined.sid, ?revision, "who has joined hears data");
+            trace!(participant = %joined.sid, ?revision, "data delivery enabled after join");
             session.joined = true;
             session.since = revision;
         }
     }
 
-    /// A new client took over a participant's sid `age` ago. It cannot tell which messages the former one had.
+    /// Replays to a new client that inherited a sid `age` ago. Older messages are excluded, since
+    /// it cannot tell which ones the previous client received.
     pub(super) fn replay_rejoined(
         &mut self,
         now: Instant,
@@ -149,8 +152,8 @@ impl Rooms {
         }
     }
 
-    /// A participant has a new home: what was on its way to the former one is sent again. Sessions
-    /// drop what their client has. The new home takes whatever it has, and asks the others for what it lacks.
+    /// Replays the messages that were in flight to a moved participant's previous home. The new
+    /// home replays its own caches and requests the rest. Sessions drop duplicates.
     pub(super) fn replay_moved(
         &mut self,
         now: Instant,
@@ -180,10 +183,11 @@ impl Rooms {
         }
     }
 
-    /// Sends a participant again what it may lack after the loss of `former`. At its home that is all that is kept here.
-    /// Others give what they alone are sure to have: the messages of participants here, and those that came from a home
-    /// that its sender has lost as well, be it that its process has started anew since. A former home that is asked gives all
-    /// that is kept there: the participant may not have got it, and a sender's home may be silent without being lost yet.
+    /// Replays the cached messages that a participant may have missed by leaving `former`.
+    ///
+    /// The new home replays all its caches. So does the previous home, because a sender's home may
+    /// be unreachable but not yet declared lost. Other nodes replay messages of their local
+    /// senders, and messages whose originating node has restarted or no longer serves the sender.
     fn replay_kept(
         &mut self,
         now: Instant,
@@ -246,8 +250,8 @@ impl Rooms {
         }
     }
 
-    /// Asks others for what they keep for a participant that is at home here, beside what this node has given it or
-    /// has from a node that does.
+    /// Requests a replay from other nodes for a local participant. The request lists the sequence
+    /// ranges that this node already has.
     fn ask(&mut self, name: &RoomName, moved: &Participant, why: Why) {
         let Some(local) = self.rooms.get_mut(name) else {
             return;
@@ -291,7 +295,7 @@ impl Rooms {
         }
     }
 
-    /// Another node wants what is kept here for one of its participants.
+    /// Handles a replay request: sends the missing messages, then the end marker.
     pub(super) fn answer(&mut self, now: Instant, from: NodeId, wanted: proto::Wanted) {
         let name = RoomName(wanted.room.clone());
         let state = Arc::clone(&self.state);
@@ -299,7 +303,7 @@ impl Rooms {
             let identity = Identity(wanted.identity.clone());
             room.participants.get(&identity)
         });
-        // If it has gone on, its next home asks.
+        // If the participant has moved again, its next home sends its own request.
         if let Some(moved) = present.filter(|p| p.sid.0 == wanted.sid && p.home == from) {
             let has = Runs::of(&wanted.has);
             self.replay_kept(now, &name, moved, NodeId(wanted.former), Some(&has));
@@ -313,7 +317,7 @@ impl Rooms {
         self.outgoing.push(Outgoing::new(&state, from, end, true));
     }
 
-    /// Whoever joined or moved in a gap of the feed gets what is kept for them, as without the gap.
+    /// Replays to participants that joined or moved during a gap in the change feed.
     pub(super) fn replay_missed(&mut self, now: Instant, wall: UnixMillis, before: &State) {
         let state = Arc::clone(&self.state);
         let names: Vec<RoomName> = self.rooms.keys().cloned().collect();
@@ -337,8 +341,8 @@ impl Rooms {
         }
     }
 
-    /// What a node had to send again is gone with its process, or cannot be had from it: those who moved since get
-    /// it from here. A node may have been gone for a while before the log says so.
+    /// Replays the messages of a lost or restarted node to recently moved participants. The node
+    /// may have failed, without replaying them, well before the log recorded it.
     pub(super) fn replay_forgotten(&mut self, now: Instant, node: NodeId, before: &State) {
         let state = Arc::clone(&self.state);
         let Some(known) = before.node(node) else {
@@ -367,8 +371,8 @@ impl Rooms {
         }
     }
 
-    /// A message has arrived from a node that is lost by now. That node cannot repeat it for participants that have
-    /// moved since, here or elsewhere. Their new homes have looked or asked for it before this node had it.
+    /// Forwards a late message from a lost node to recently moved participants. The lost node
+    /// cannot replay it, and their replay requests preceded its arrival.
     pub(super) fn replay_late(&mut self, now: Instant, name: &RoomName, sent: &Sent) {
         let recent = self.recently_moved(now);
         let Some(local) = self.rooms.get(name) else {
@@ -389,7 +393,7 @@ impl Rooms {
         }
     }
 
-    /// A node is back with all that it had, and was not asked while it was lost.
+    /// Sends replay requests to a recovered node, which was skipped while it was lost.
     fn ask_back(&mut self, now: Instant, node: NodeId) {
         for (name, moved) in self.recently_moved(now) {
             if moved.home == self.node {
@@ -398,7 +402,7 @@ impl Rooms {
         }
     }
 
-    /// Who has moved a moment ago and is still there, by room.
+    /// Returns the participants that recently changed home and are still in their rooms.
     fn recently_moved(&self, now: Instant) -> Vec<(RoomName, Arc<Participant>)> {
         let recently = |at: &Instant| now.saturating_duration_since(*at) < Cache::MOVE_AGE_MAX;
         let mut found = Vec::new();
@@ -416,7 +420,7 @@ impl Rooms {
         found
     }
 
-    /// Sends a participant again what came from one start of a node.
+    /// Replays the cached messages from one boot of a node to a participant.
     fn replay_of(&mut self, now: Instant, name: &RoomName, moved: &Participant, origin: Origin) {
         let state = Arc::clone(&self.state);
         let Some(local) = self.rooms.get_mut(name) else {
@@ -440,8 +444,8 @@ impl Rooms {
         }
     }
 
-    /// A node is gone: rooms that it shared with this one alone have a keeper from now on, also of what was sent
-    /// while nobody knew yet.
+    /// Copies cached messages to the senders' standbys, for rooms whose only other home was `gone`.
+    /// This covers messages sent before the failure was detected.
     fn keep_elsewhere(&mut self, now: Instant, gone: NodeId, before: &State) {
         let own = self.origin(self.node);
         let is_alone = |name: &&RoomName| {
@@ -466,13 +470,13 @@ impl Rooms {
         }
     }
 
-    /// Where a message comes from that is taken now.
+    /// Returns the cache key for messages from the current boot of `node`.
     pub(super) fn origin(&self, node: NodeId) -> Origin {
         (node, boot_of(&self.state, node))
     }
 }
 
-/// Numbers that another node has.
+/// Sequence ranges, by sender, that the requesting node already has.
 struct Runs<'a>(BTreeMap<&'a str, Vec<(u32, u32)>>);
 
 impl<'a> Runs<'a> {
@@ -492,7 +496,8 @@ impl<'a> Runs<'a> {
     }
 }
 
-/// Whether a message is meant for a participant's present client: not its own, and not from before its time.
+/// Returns whether a message is addressed to `to`, is not its own, and was sent after its current
+/// client joined.
 fn is_for(sent: &Sent, to: &Participant, rejoined: Option<Instant>) -> bool {
     sent.message.from != to.sid
         && sent.message.is_for(&to.identity)
@@ -500,12 +505,12 @@ fn is_for(sent: &Sent, to: &Participant, rejoined: Option<Instant>) -> bool {
         && rejoined.is_none_or(|at| at <= sent.at)
 }
 
-/// How long ago a time of the log is, by this node's clock.
+/// Returns the age of a log timestamp by this node's wall clock.
 pub(super) fn age(wall: UnixMillis, at: UnixMillis) -> Duration {
     Duration::from_millis(wall.0.saturating_sub(at.0))
 }
 
-/// The start of a node that the state knows.
+/// Returns the node's boot id in `state`, or the default for an unknown node.
 pub(super) fn boot_of(state: &State, node: NodeId) -> BootId {
     let record = state.node(node);
     record.map(|record| record.boot).unwrap_or_default()

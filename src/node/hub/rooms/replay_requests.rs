@@ -1,7 +1,7 @@
-//! Questions ([`proto::Wanted`]) that other nodes have not answered yet.
+//! Tracks outstanding replay requests ([`proto::Wanted`]).
 //!
-//! A session that has moved here holds back messages behind a gap while it has open questions.
-//! Each answer ends with [`proto::Answered`]. A node that is lost or has restarted owes no answer.
+//! While any is outstanding, a moved session buffers the messages that follow a sequence gap. A
+//! request completes with [`proto::Answered`], or is cancelled if its node is lost or restarts.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,12 @@ use super::{LocalSession, Rooms};
 use crate::inbox::Message;
 use crate::mesh::proto;
 
-/// For each node, the start that was asked and the number of the newest question.
+/// The boot id and request id of the latest outstanding request to each node.
 pub(super) type Questions = BTreeMap<NodeId, (BootId, u64)>;
 
 impl LocalSession {
-    /// Changes the open questions. The session hears when the first one opens and when the last one closes.
+    /// Updates the outstanding requests. Notifies the session when the set becomes empty or
+    /// non-empty.
     pub(super) fn change_questions(&mut self, change: impl FnOnce(&mut Questions)) {
         let was_waiting = !self.questions.is_empty();
         change(&mut self.questions);
@@ -27,8 +28,8 @@ impl LocalSession {
 }
 
 impl Rooms {
-    /// A node has sent all that it keeps for a participant here. A question can also reach a later start
-    /// of that node, which keeps nothing. It then stays open until the log knows that start.
+    /// Completes a replay request. A response from a later boot of the node is ignored, since its
+    /// caches are empty. That request stays outstanding until the log records the restart.
     pub(super) fn close_question(&mut self, from: NodeId, boot: BootId, answered: proto::Answered) {
         let (room, sid) = (RoomName(answered.room), ParticipantSid(answered.sid));
         let local = self.rooms.get_mut(&room);
@@ -39,8 +40,8 @@ impl Rooms {
         }
     }
 
-    /// Closes the questions to nodes that cannot answer any more. The other nodes must have been
-    /// asked in their place before, so that a session waits without a break.
+    /// Cancels requests to lost or restarted nodes. Send the replacement requests first, so that
+    /// the session never stops buffering in between.
     pub(super) fn close_void_questions(&mut self) {
         let can_answer = |node: NodeId, boot: BootId| {
             let record = self.state.node(node);

@@ -1,17 +1,17 @@
-//! Senders that are faster than readers on another node.
+//! Tests of backpressure on senders that outpace receivers on another node.
 
 use flotilla_media::backlog::Backlog;
 
 use super::*;
 
-/// Anna at node 1 and ben at node 2. Ben reads only what the test takes out of his inbox.
+/// Anna sends from node 1 to ben on node 2. Ben reads only when the test drains his inbox.
 struct Pair {
     now: Instant,
     one: Rooms,
     two: Rooms,
     _anna: Outlet,
     ben: Outlet,
-    /// Of anna.
+    /// Anna's send backlog.
     backlog: Backlog,
     sent: u32,
 }
@@ -40,7 +40,7 @@ impl Pair {
         }
     }
 
-    /// Delivers what the nodes have for each other.
+    /// Delivers the outgoing messages of both nodes.
     fn exchange(&mut self) {
         hand_over(1, &mut self.one, &mut [(2, &mut self.two)], |_| true);
         hand_over(2, &mut self.two, &mut [(1, &mut self.one)], |_| true);
@@ -69,7 +69,7 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn a_sender_waits_for_readers_on_another_node() {
+async fn sender_is_paused_until_remote_receivers_catch_up() {
     let mut pair = Pair::new();
     let mut read = 0;
     for _ in 0..3 {
@@ -92,7 +92,7 @@ async fn a_sender_waits_for_readers_on_another_node() {
 }
 
 #[tokio::test]
-async fn a_pause_ends_when_its_node_falls_silent() {
+async fn sender_pause_expires_unless_refreshed() {
     let mut pair = Pair::new();
     pair.send_until_full();
     for _ in 0..10 {

@@ -1,10 +1,11 @@
-//! Which of a room's recent messages a new client gets. Anna sends from node 1.
+//! Tests of the replay of recent messages to joining clients. Anna sends from node 1.
 
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Anna sends the numbers 1 to 3, a second apart. Returns her node, and the time a second after the last.
+/// Sends messages 1 to 3 from anna, one per second. Returns her node's state and the time one
+/// second after the last message.
 fn after_three_messages(world: &World) -> (Rooms, Instant) {
     let (mut rooms, mut now) = (world.rooms_at(NodeId(1)), Instant::now());
     for sequence in 1..=3 {
@@ -21,7 +22,7 @@ fn numbers(rooms: &mut Rooms) -> Vec<u32> {
 }
 
 #[tokio::test]
-async fn a_joiner_gets_what_was_sent_since_its_join_and_nothing_older() {
+async fn join_replays_only_messages_sent_since_the_join() {
     for (late_ms, expected) in [(0, &[][..]), (1500, &[3]), (2500, &[2, 3])] {
         let mut world = World::new();
         let _anna = world.join("anna");
@@ -33,7 +34,7 @@ async fn a_joiner_gets_what_was_sent_since_its_join_and_nothing_older() {
 }
 
 #[tokio::test]
-async fn a_new_client_under_an_old_sid_never_gets_the_former_clients_messages() {
+async fn rejoin_never_replays_the_previous_clients_messages() {
     let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(fixture::join("r", "ben", 2));
@@ -49,7 +50,7 @@ async fn a_new_client_under_an_old_sid_never_gets_the_former_clients_messages() 
 }
 
 #[tokio::test]
-async fn a_participant_that_moves_gets_nothing_from_before_its_join() {
+async fn move_replays_no_messages_from_before_the_join() {
     let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(fixture::join("r", "ben", 2));

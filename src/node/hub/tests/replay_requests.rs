@@ -1,8 +1,8 @@
-//! A session that has moved hears whether other nodes still owe it repeated messages.
+//! Tests that a moved session is notified when its replay requests start and complete.
 
 use super::*;
 
-/// What a session has got.
+/// A message that the session received.
 #[derive(PartialEq, Eq, Debug)]
 enum Got {
     Data(u32),
@@ -19,7 +19,7 @@ fn got(outlet: &mut Outlet) -> Vec<Got> {
     known.collect()
 }
 
-/// A session for ben begins at a node.
+/// Registers a session that takes ben over on this node.
 fn adopt_ben(rooms: &mut Rooms) -> Outlet {
     let (inbox, outlet) = Inbox::new();
     let (room, sid, identity) = ("r".into(), "PA_ben".into(), "ben".into());
@@ -27,12 +27,12 @@ fn adopt_ben(rooms: &mut Rooms) -> Outlet {
     outlet
 }
 
-/// Node 2 gets all that another node has to send.
+/// Delivers the outgoing messages of node `from` to node 2.
 fn answer(from: u64, sender: &mut Rooms, two: &mut Rooms) {
     hand_over(from, sender, &mut [(2, two)], |_| true);
 }
 
-/// The same from a given start of node 1.
+/// Delivers node 1's outgoing messages to node 2 with the given boot id.
 fn answer_of_start(boot: u64, one: &mut Rooms, two: &mut Rooms) {
     for out in one.take_outgoing() {
         let mut inbound = inbound(1, out.body);
@@ -42,7 +42,7 @@ fn answer_of_start(boot: u64, one: &mut Rooms, two: &mut Rooms) {
 }
 
 #[tokio::test]
-async fn a_new_start_of_a_node_does_not_answer_for_the_start_before() {
+async fn replay_end_from_a_later_boot_is_ignored() {
     for (boot, waits) in [(1, false), (9, true)] {
         let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
         let mut ben = adopt_ben(&mut two);
@@ -56,7 +56,7 @@ async fn a_new_start_of_a_node_does_not_answer_for_the_start_before() {
 }
 
 #[tokio::test]
-async fn an_answer_ends_behind_its_messages_when_those_wait_for_the_log() {
+async fn replay_end_does_not_overtake_deferred_messages() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("ben", 3)]);
     say(&mut one, now, message("anna", 1, &[]));
@@ -78,7 +78,7 @@ async fn an_answer_ends_behind_its_messages_when_those_wait_for_the_log() {
 }
 
 #[tokio::test]
-async fn others_answer_in_the_place_of_a_node_that_is_lost_or_has_restarted() {
+async fn replay_requests_are_reissued_when_a_node_is_lost_or_restarts() {
     let now = Instant::now();
     for restarts in [false, true] {
         let (mut world, [_, mut two, mut three]) = three_nodes(&[("ben", 3)]);
@@ -107,7 +107,7 @@ async fn others_answer_in_the_place_of_a_node_that_is_lost_or_has_restarted() {
 }
 
 #[tokio::test]
-async fn a_late_message_of_a_lost_node_reaches_a_session_that_has_just_moved_here() {
+async fn late_message_from_a_lost_node_reaches_a_moved_session() {
     let now = Instant::now();
     let (mut world, [mut one, mut two, mut three]) = three_nodes(&[("cleo", 2)]);
     say(&mut one, now, message("anna", 1, &[]));

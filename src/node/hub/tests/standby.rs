@@ -1,11 +1,11 @@
-//! Rooms whose participants are all at one node: another node keeps their messages.
+//! Tests that a standby caches the messages of a room whose participants share one node.
 
 use super::*;
 use crate::receipt::Receipt;
 
-/// Everybody is at node 1, which dies with what is on its way to its clients.
+/// All participants are on node 1, which fails with undelivered messages.
 #[tokio::test]
-async fn a_room_on_one_node_has_a_keeper() {
+async fn standby_caches_messages_of_a_single_node_room() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let keeper = world.state.successor(world.participant("anna"));
@@ -13,9 +13,9 @@ async fn a_room_on_one_node_has_a_keeper() {
     let mut rooms = world.rooms_at(NodeId(1));
     let now = Instant::now();
     say(&mut rooms, now, message("anna", 1, &[]));
-    assert_eq!(data_sent(&mut rooms), [], "there is nobody to keep it for");
+    assert_eq!(data_sent(&mut rooms), [], "no other recipients");
 
-    // Somebody who will be taken over by another node than the keeper.
+    // Find a participant whose standby differs from anna's.
     let other = ["b", "c", "d", "e", "f", "g"].into_iter().find(|name| {
         let _ = world.join(name);
         world.state.successor(world.participant(name)) != Some(keeper)
@@ -32,7 +32,7 @@ async fn a_room_on_one_node_has_a_keeper() {
         share: None,
     };
     rooms.distribute(now, &"r".into(), sent, pending);
-    assert!(!is_safe.load(Ordering::Relaxed), "until the keeper has it");
+    assert!(!is_safe.load(Ordering::Relaxed), "not yet at the standby");
     for outgoing in rooms.take_outgoing() {
         assert_eq!((outgoing.to, outgoing.reliable), (keeper, true));
         kept.receive(now, inbound(1, outgoing.body));
@@ -40,7 +40,7 @@ async fn a_room_on_one_node_has_a_keeper() {
     assert!(is_safe.load(Ordering::Relaxed));
     let held = kept.claim_reply(now, &"r".into(), &"PA_anna".into());
     let numbers = (held.in_room, held.last_sequence, held.reached);
-    assert_eq!(numbers, (false, 0, 2), "it has nobody to pass it on to");
+    assert_eq!(numbers, (false, 0, 2), "cached but not dispatched");
     let change = world.apply(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));
     kept.pass_on(now, WALL, &change);
     let home = world.participant(other).home;
@@ -56,13 +56,13 @@ async fn a_room_on_one_node_has_a_keeper() {
     let moves = vec![world.to(other, home.0)];
     kept.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     world.request_replay(&mut kept, now, other, keeper.0);
-    assert_eq!(data_sent(&mut kept), [], "it is too old");
+    assert_eq!(data_sent(&mut kept), [], "the cache has expired");
 }
 
-/// What is sent again to somebody who has not come yet is sent again from here when they come to
-/// another node, if who had it is gone.
+/// Node 2 caches messages that node 3 replayed to bert. It replays them on his next move, after
+/// node 3 has restarted.
 #[tokio::test]
-async fn what_was_sent_again_is_kept_for_who_moves_on() {
+async fn replayed_messages_are_cached_for_a_second_move() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");
@@ -87,7 +87,7 @@ async fn what_was_sent_again_is_kept_for_who_moves_on() {
     let moves = vec![world.to("cleo", 3)];
     rooms.pass_on(now, WALL, &world.apply(Command::Rehome { moves }));
     world.request_replay(&mut rooms, now, "cleo", 1);
-    assert_eq!(data_sent(&mut rooms), [], "who sent it has it still");
+    assert_eq!(data_sent(&mut rooms), [], "node 3 still has its cache");
     rooms.pass_on(now, WALL, &world.start(3, boot));
     data_sent(&mut rooms);
     let moves = vec![world.to("bert", 3)];
@@ -100,9 +100,9 @@ async fn what_was_sent_again_is_kept_for_who_moves_on() {
     );
 }
 
-/// The other home of a room dies: what was sent to it while nobody knew is kept by another node.
+/// Messages sent to the failed node before the failure was detected must reach another node.
 #[tokio::test]
-async fn a_room_that_loses_its_other_home_has_a_keeper() {
+async fn messages_are_copied_to_the_standby_when_the_other_home_is_lost() {
     let mut world = World::new();
     let _anna = world.join("anna");
     let _bert = world.join("bert");

@@ -1,4 +1,4 @@
-//! A signal connection over a real socket.
+//! Tests of a signal connection over a loopback socket.
 
 use axum::Router;
 use axum::extract::State;
@@ -69,18 +69,18 @@ fn large(bytes: usize) -> Box<SignalResponse> {
 }
 
 #[tokio::test]
-async fn a_client_that_reads_nothing_is_cut_off_before_much_waits_for_it() {
+async fn client_is_disconnected_when_its_send_queue_overflows() {
     const MOST: usize = 1 << 20;
     let memory = Budget::new(0);
     let (_client, socket) = connect().await;
     let (inbox, mut outlet) = Inbox::new();
     let connection = ConnectionIds::default().open(socket, inbox, config(MOST, memory.clone()));
-    // The kernel takes some megabytes on both sides; what it does not take waits here.
+    // Responses queue up only after several megabytes have filled the kernel buffers.
     let mut sent = 0;
     while connection.send(large(256 * 1024)) {
         assert!(memory.used() <= MOST);
         sent += 1;
-        assert!(sent < 1000, "it ends");
+        assert!(sent < 1000, "the queue never overflowed");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let last = tokio::time::timeout(PATIENCE, outlet.receive())
@@ -91,11 +91,11 @@ async fn a_client_that_reads_nothing_is_cut_off_before_much_waits_for_it() {
         "{last:?}"
     );
     drop(connection);
-    assert_eq!(memory.used(), 0, "nothing waits any more");
+    assert_eq!(memory.used(), 0, "the memory is released");
 }
 
 #[tokio::test]
-async fn one_large_response_is_no_reason_to_cut_a_client_off() {
+async fn single_oversized_response_does_not_disconnect_the_client() {
     let (mut client, socket) = connect().await;
     let (inbox, _outlet) = Inbox::new();
     let ids = ConnectionIds::default();
@@ -107,21 +107,21 @@ async fn one_large_response_is_no_reason_to_cut_a_client_off() {
 }
 
 #[tokio::test]
-async fn a_farewell_is_heard_from_a_client_that_has_stopped_reading() {
+async fn leave_is_received_despite_a_connection_reset() {
     let ids = ConnectionIds::default();
     let config = config(1 << 20, Budget::new(0));
-    // Which of a failing write and a waiting farewell comes first is chance: both must do, every time.
+    // The failing write races with reading the `Leave`. Repeat to cover both orders.
     for round in 0..24 {
         let (mut client, mut socket) = connect().await;
         let unread = encode(&Codec::new(1 << 20), &response());
         socket.send(unread).await.expect("sent");
         let mut byte = [0];
-        client.get_ref().peek(&mut byte).await.expect("it has come");
+        client.get_ref().peek(&mut byte).await.expect("data arrived");
         client
             .send(tungstenite::Message::Binary(farewell().into()))
             .await
             .expect("sent");
-        // With a message unread this resets the connection.
+        // Closing with unread data resets the connection.
         drop(client);
 
         let (inbox, mut outlet) = Inbox::new();
@@ -146,14 +146,14 @@ async fn a_farewell_is_heard_from_a_client_that_has_stopped_reading() {
 }
 
 #[tokio::test]
-async fn a_farewell_is_heard_while_the_session_closes_the_connection() {
+async fn leave_is_received_while_the_server_closes_the_connection() {
     let (mut client, socket) = connect().await;
     let (inbox, mut outlet) = Inbox::new();
     let connection = ConnectionIds::default().open(socket, inbox, config(1 << 20, Budget::new(0)));
     connection.close();
-    // The close frame has come; the client leaves before it reads it.
+    // The client sends `Leave` while the close frame is still unread.
     let mut byte = [0];
-    client.get_ref().peek(&mut byte).await.expect("it has come");
+    client.get_ref().peek(&mut byte).await.expect("data arrived");
     client
         .send(tungstenite::Message::Binary(farewell().into()))
         .await
@@ -168,7 +168,7 @@ async fn a_farewell_is_heard_while_the_session_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn a_ping_wakes_the_session_only_if_an_answer_may_be_due_or_it_is_behind() {
+async fn ping_bypasses_the_session_only_while_it_is_idle() {
     let (mut client, socket) = connect().await;
     let (inbox, mut outlet) = Inbox::new();
     let config = config(1 << 20, Budget::new(0));
@@ -181,7 +181,7 @@ async fn a_ping_wakes_the_session_only_if_an_answer_may_be_due_or_it_is_behind()
     let mut next = async || tokio::time::timeout(PATIENCE, outlet.receive()).await;
     let is_request = |message| matches!(message, Ok(Some(Message::Request { .. })));
 
-    // Nothing may come before the answer to a join or a resume.
+    // No pong may precede the join or resume response.
     tokio::time::sleep(QUIET).await;
     client.send(ping(1)).await.expect("sent");
     assert!(is_request(next().await));
@@ -198,11 +198,11 @@ async fn a_ping_wakes_the_session_only_if_an_answer_may_be_due_or_it_is_behind()
             if pong.last_ping_timestamp == 2 && pong.timestamp > 0),
         "{answer:?}"
     );
-    assert!(inbox.keeps_up(), "the session has not heard of it");
+    assert!(inbox.keeps_up(), "the ping bypassed the session");
 
     inbox.deliver(Message::LeaseHolds);
     client.send(ping(3)).await.expect("sent");
-    // The answer to this shows that the ping before it has been read.
+    // The WebSocket pong proves that the server has read the preceding signal ping.
     let behind = tungstenite::Message::Ping(Default::default());
     client.send(behind).await.expect("sent");
     let frame = client.next().await.expect("open").expect("a frame");
@@ -210,7 +210,7 @@ async fn a_ping_wakes_the_session_only_if_an_answer_may_be_due_or_it_is_behind()
     assert!(matches!(next().await, Ok(Some(Message::LeaseHolds))));
     assert!(is_request(next().await));
 
-    // The session has caught up, but may still be answering that request.
+    // The inbox is empty, but the session may still be handling the previous request.
     client.send(ping(4)).await.expect("sent");
     assert!(is_request(next().await));
 }
