@@ -433,7 +433,7 @@ fn request() -> EnrollRequest {
         boot: 300,
         config_hash: vec![7; 32].into(),
         wall_clock_ms: 0,
-        version: String::new(),
+        version: super::software_version(),
         address: "there:1".into(),
         cluster_id: String::new(),
     }

@@ -159,7 +159,7 @@ async fn a_full_port_says_so() {
         .await;
     let answer = server.ask(LAST).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
-    assert!(answer.ends_with("or another node"), "{answer}");
+    assert!(answer.ends_with("or use another node"), "{answer}");
     let refused = &server.metrics.connections_refused;
     assert_eq!(refused.with_label_values(&["http", "connections"]).get(), 1);
     drop(busy);
